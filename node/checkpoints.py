@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from allsource.cluster.protocol.requests import StreamPage
+from allsource.node.admission.users import Users
 from allsource.node.cut import CutParticipant
 from allsource.node.reconcile.reconciler import NEWEST, map_in
 from allsource.node.replica.member import ServingNode
@@ -44,6 +45,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.errors import (
     AllsourceError,
     CheckpointsUnsupported,
+    InvalidRequest,
     NoOwner,
     NotFound,
     Overloaded,
@@ -110,6 +112,8 @@ class Checkpoints:
                     await asyncio.to_thread(self._take, place, cut)
             if (after := self._purged()).coverage != purged.coverage:
                 purged, after = (replace(each, coverage=Coverage()) for each in (purged, after))
+            both = {key: each for key, each in purged.within.items() if after.within.get(key) == each}
+            purged, after = (replace(each, within=both) for each in (purged, after))
             if purged == after:  # otherwise the copy may have caught a new replica
                 await asyncio.to_thread(_write_purged, place, purged)
             return self._metadata(await asyncio.to_thread(read_checkpoint, place))
@@ -186,38 +190,51 @@ class Checkpoints:
 
 class ScavengeControl:
     """Serves `/v1/scavenge`: starts a scavenge of this node, and reports what still holds deleted data.
-    `member` returns None until the node has joined its cluster."""
+    `member` returns None until the node has joined its cluster. `within` is the key of a user's
+    `ErasureScope`, or empty for the whole store."""
 
     def __init__(
-        self, node_id: str, member: Callable[[], ServingNode | None], checkpoints: Checkpoints
+        self,
+        node_id: str,
+        member: Callable[[], ServingNode | None],
+        checkpoints: Checkpoints,
+        users: Callable[[], Users] = Users,
     ) -> None:
+        self._users = users
         self._node_id = node_id
         self._member = member
         self._checkpoints = checkpoints
 
-    async def start(self, covers: int = 0) -> dict[str, Any]:
+    async def start(self, covers: int = 0, within: str = "") -> dict[str, Any]:
         """Request a scavenge, and return the report with the number `prepared`. `covers` is the lowest such
         number of all nodes (rule 143)."""
         member = self._serving()
+        scopes = {user.erasure_scope for user in self._users()} if within else ()
+        scope = next((each for each in scopes if each and each.key == within), None)
+        if within and scope is None:
+            raise InvalidRequest("this node's users file differs: no user has these grants")
         with suppress(NotFound):  # the scavenge must cover the replicas that the newest map assigns here
             member.placement.reconciler.apply_map(
                 map_in(await call(member.requests.service.submit, NEWEST, StreamPage))
             )
         now = member.placement.reconciler.map
-        prepared = await member.tasks.scavenger.request(Coverage(now.copy_offset, now.version, covers))
-        return {**await self.report(), "prepared": prepared}
+        prepared = await member.tasks.scavenger.request(
+            Coverage(now.copy_offset, now.version, covers), scope
+        )
+        return {**await self.report(within), "prepared": prepared}
 
-    async def report(self) -> dict[str, Any]:
+    async def report(self, within: str = "") -> dict[str, Any]:
         """The scavenger's state, and the checkpoints that may hold deleted data, as JSON."""
         member = self._serving()
         scavenger, offset = member.tasks.scavenger, member.placement.reconciler.map.copy_offset
         own = scavenger.purged()
 
         def covered_in(copy: Purged) -> int:
-            is_comparable = (copy.replica_id, copy.coverage.copy_offset) == (own.replica_id, offset)
-            return copy.coverage.deletions if is_comparable else 0
+            coverages = copy.coverage, copy.within.get(within, Coverage())
+            counts = [each.deletions for each in coverages if each.copy_offset == offset]
+            return max(counts, default=0) if copy.replica_id == own.replica_id else 0
 
-        report = scavenger.report()  # first, so that the listing has every copy from before the purge
+        report = scavenger.report(within)  # first, so that the listing has every copy from before the purge
         report["covers"] = 0 if scavenger.is_held else covered_in(own)
         checkpoints, others = await self._checkpoints.copies()
         if others and scavenger.may_hold_deleted(Purged()):

@@ -1,7 +1,8 @@
 """The receipts of erasures in a cluster (rule 142). Any node issues one, from the scavenge reports of all.
 
 The node asks its peers with the cluster secret, and reads the groups' records itself. So the user needs
-only the role `delete`.
+only the role `delete`. The scavenges of namespaces' users are requested and confirmed apart from each
+other (rule 150): `within` is the key of the user's `ErasureScope`, or empty for the whole store.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.sockets.http import why_no_response
 from allsource.cluster.sockets.long_requests import while_alive
+from allsource.node.admission.users import User, Users
 from allsource.node.checkpoints import ScavengeControl
 from allsource.node.peer_requests import PeerRequests
 from allsource.node.reconcile.reconciler import NEWEST, map_in
@@ -57,11 +59,13 @@ from allsource.storage.model.printable import pluralize
 from allsource.storage.model.queries import marks_alone
 from allsource.storage.model.times import rfc3339
 from allsource.storage.receipts.issuing import issue
+from allsource.storage.receipts.read_models import Audience
 
 _PATH = "/v1/scavenge"
 _REPLICAS = "replicas"
 _DESTROYED = "erasure:destroyed/"
-"""With the id of a removed data directory, the mark in partition 0 by which a user says that it is gone."""
+"""With the id of a removed data directory, the mark in partition 0 by which a user says that it is gone.
+That of a namespace's user ends with `within`, and counts only there."""
 _REPORT_SHARE = 0.5
 """The part of a request's timeout for which a peer's report is awaited."""
 
@@ -85,8 +89,10 @@ class ErasureReceipts:
         on_fault: OnFault,
         describe: Callable[[], dict[str, Any]],
         *,
+        users: Callable[[], Users],
         uses_postgresql: bool,
     ) -> None:
+        self._users = users
         self._node_id = node_id
         self._member = member
         self._scavenging = scavenging
@@ -95,14 +101,14 @@ class ErasureReceipts:
         self._describe = describe
         self._unseen = UNSEEN_IN_POSTGRESQL if uses_postgresql else ()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._starting: asyncio.Task[None] | None = None
-        """It requests the scavenge from all nodes."""
-        self._refusals: dict[str, _NoReport] = {}
-        """By node, why the last such request has failed."""
+        self._starting: dict[str, asyncio.Task[None]] = {}
+        """By `within`, the task that requests the scavenge from all nodes."""
+        self._refusals: dict[str, dict[str, _NoReport]] = {}
+        """By `within` and node, why the last such request has failed."""
 
-    def submit(self, request: ReadReceipt, timeout_ms: int, reply: Reply) -> None:
+    def submit(self, user: User, request: ReadReceipt, timeout_ms: int, reply: Reply) -> None:
         """Call `reply` once, within the timeout."""
-        self._keep(asyncio.create_task(self._respond(request, timeout_ms / 1000, reply)))
+        self._keep(asyncio.create_task(self._respond(user, request, timeout_ms / 1000, reply)))
 
     async def close(self) -> None:
         """End the work in progress."""
@@ -115,14 +121,16 @@ class ErasureReceipts:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _respond(self, request: ReadReceipt, timeout_s: float, reply: Reply) -> None:
+    async def _respond(self, user: User, request: ReadReceipt, timeout_s: float, reply: Reply) -> None:
         outcome: ErasureReceipt | AllsourceError
         try:
             async with asyncio.timeout(timeout_s):
                 reads = GroupReads(self._ask, self._serving().placement.reconciler.map.partitions)
-                outcome = await issue(
-                    reads, request.receipt_id, partial(self._files, request, timeout_s), self._unseen
+                files, audience = (
+                    partial(self._files, user, request, timeout_s),
+                    _audience(user, self._users()),
                 )
+                outcome = await issue(reads, request.receipt_id, files, self._unseen, audience)
         except TimeoutError:
             outcome = Overloaded("the receipt was not ready within the timeout; ask again, or allow more")
         except AllsourceError as error:
@@ -139,45 +147,52 @@ class ErasureReceipts:
     async def _ask(self, request: Request, kind: type[Any] = object) -> Any:
         return await call(self._serving().requests.service.submit, request, kind)
 
-    async def _files(self, request: ReadReceipt, timeout_s: float, covered: ReceiptId) -> list[DataCopy]:
+    async def _files(
+        self, user: User, request: ReadReceipt, timeout_s: float, covered: ReceiptId
+    ) -> list[DataCopy]:
+        within = user.erasure_scope.key if user.erasure_scope else ""
         now = self._serving().placement.reconciler.map
         with suppress(NotFound):
             now = map_in(await self._ask(NEWEST))
-        await self._record_destroyed(now, request.destroyed)
+        await self._record_destroyed(now, request.destroyed, within)
         nodes = [member.id for member in now.members]
-        was_starting = self._is_starting()  # the reports may be older than its end
-        reports = await asyncio.gather(*[self._report(node, _REPORT_SHARE * timeout_s) for node in nodes])
+        was_starting = self._is_starting(within)  # the reports may be older than its end
+        reports = await asyncio.gather(
+            *[self._report(node, within, _REPORT_SHARE * timeout_s) for node in nodes]
+        )
         is_needed = any(isinstance(each, dict) and each["covers"] < covered.deletions for each in reports)
-        if request.starts and is_needed and not self._is_starting():
-            self._starting = self._keep(asyncio.create_task(self._start_scavenge(nodes)))
-        is_starting = was_starting or self._is_starting()
+        if request.starts and is_needed and not self._is_starting(within):
+            self._starting[within] = self._keep(asyncio.create_task(self._start_scavenge(nodes, within)))
+        is_starting = was_starting or self._is_starting(within)
         replicas, checkpoints = list[DataCopy](), list[DataCopy]()
         for node, report in zip(nodes, reports, strict=True):
             if isinstance(report, _NoReport):
                 replicas.append(DataCopy(_REPLICAS, node, *report.args))
             else:
-                refusal = None if is_starting else self._refusals.get(node)
-                replicas.append(_replicas_of(report, covered.deletions, refusal, is_starting=is_starting))
+                refusal = None if is_starting else self._refusals.get(within, {}).get(node)
+                replicas.append(
+                    _replicas_of(user, report, covered.deletions, refusal, is_starting=is_starting)
+                )
                 checkpoints += [_checkpoint(node, each, covered.deletions) for each in report["copies"]]
         removed = now.removed.items() if covered.deletions else ()
-        directories = await asyncio.gather(*[self._directory(covered, *each) for each in removed])
+        directories = await asyncio.gather(*[self._directory(covered, within, *each) for each in removed])
         return [*replicas, *checkpoints, *directories]
 
     # -- the nodes
 
-    def _is_starting(self) -> bool:
-        return self._starting is not None and not self._starting.done()
+    def _is_starting(self, within: str) -> bool:
+        return within in self._starting and not self._starting[within].done()
 
-    async def _start_scavenge(self, nodes: Sequence[str]) -> None:
+    async def _start_scavenge(self, nodes: Sequence[str], within: str) -> None:
         """Send the two requests of a scavenge that confirms erasures (rule 143). A node that is down leads
         no partition, so it has nothing to prepare."""
-        self._refusals = {}
+        refusals = self._refusals[within] = {}
 
         async def start(node: str, body: Report) -> int:
             try:
-                return int((await self._send(node, body)).get("prepared", 0))
+                return int((await self._send(node, within, body)).get("prepared", 0))
             except _NoReport as refusal:
-                self._refusals[node] = refusal
+                refusals[node] = refusal
                 return 0
 
         with suppress(AllsourceError):  # this node is stopping
@@ -188,21 +203,25 @@ class ErasureReceipts:
     def _is_up(self, node: str) -> bool:
         return node == self._node_id or self._peers.is_up(node)
 
-    async def _report(self, node: str, timeout_s: float) -> Report | _NoReport:
+    async def _report(self, node: str, within: str, timeout_s: float) -> Report | _NoReport:
         try:
             async with asyncio.timeout(timeout_s):
-                report = await self._send(node, None)
+                report = await self._send(node, within, None)
         except TimeoutError:
             return _NoReport("it does not respond", START)
         except _NoReport as failure:
             return failure
         return report if "covers" in report else _NoReport("its release gives no receipts", "upgrade it")
 
-    async def _send(self, node: str, body: Report | None) -> Report:
+    async def _send(self, node: str, within: str, body: Report | None) -> Report:
         """A node's scavenge report. With a body, the node first starts a scavenge."""
+        path = f"{_PATH}?within={within}" if within and body is None else _PATH
+        body = {**body, "within": within} if within and body is not None else body
         if node == self._node_id:
             try:
-                return await (self._scavenging.report() if body is None else self._scavenging.start(**body))
+                return await (
+                    self._scavenging.report(within) if body is None else self._scavenging.start(**body)
+                )
             except AllsourceError as error:
                 raise _NoReport(error.message, _solve(node)) from None
 
@@ -211,7 +230,7 @@ class ErasureReceipts:
 
         method, content = ("GET", b"") if body is None else ("POST", msgspec.json.encode(body))
         try:
-            sending = self._peers.send(node, method, _PATH, content, {"Content-Type": "application/json"})
+            sending = self._peers.send(node, method, path, content, {"Content-Type": "application/json"})
             if (sent := await while_alive(sending, is_up)) is None:
                 raise self._silence_of(node)
             report = msgspec.json.decode(sent[1], type=Report)
@@ -230,18 +249,19 @@ class ErasureReceipts:
 
     # -- removed and replaced data directories
 
-    async def _record_destroyed(self, now: ClusterMap, directories: Sequence[str]) -> None:
+    async def _record_destroyed(self, now: ClusterMap, directories: Sequence[str], within: str) -> None:
         if unknown := set(directories) - now.removed.keys():
             raise InvalidRequest(f"{min(unknown)!r} is not the id of a data directory that was removed")
         for directory in directories:
             with suppress(MarkRefused):  # it is recorded already
-                marks = [(_DESTROYED + directory, 1, 0)]
+                marks = [(_DESTROYED + directory + within, 1, 0)]
                 await self._ask(marks_alone(0, marks, now.partitions), AppendResult)
 
-    async def _directory(self, covered: ReceiptId, directory: str, version: int) -> DataCopy:
+    async def _directory(self, covered: ReceiptId, within: str, directory: str, version: int) -> DataCopy:
         """A data directory that this version of the cluster map has removed."""
-        if (await self._ask(ReadMark(0, _DESTROYED + directory))).position:
-            return DataCopy("directory", directory)
+        for suffix in {"", within}:
+            if (await self._ask(ReadMark(0, _DESTROYED + directory + suffix))).position:
+                return DataCopy("directory", directory)
         page: StreamPage = await self._ask(ReadStream(CONTROL_STREAM, version, 2, forward=False))
         events = page.events()
         members = [member for event in events for member in ClusterMap.decode(event.data).members]
@@ -256,6 +276,23 @@ class ErasureReceipts:
         )
 
 
+def _audience(user: User, users: Users) -> Audience | None:
+    """None if the user's receipts cover the whole store."""
+    if (scope := user.erasure_scope) is None:
+        return None
+    readers = [each.rights.consume for each in users if scope.overlaps(each.rights.read_streams.beginnings)]
+
+    def is_foreign(group: str) -> bool:
+        owner = users.namespaces.owning(group)
+        return not (owner is None or owner.name in scope.namespaces or user.rights.consume.covers(group))
+
+    return Audience(
+        scope,
+        is_foreign,
+        lambda group: not is_foreign(group) or any(each.covers(group) for each in readers),
+    )
+
+
 def _solve(node: str) -> str:
     return f"solve that; `allsource status` and the log of {node} say more"
 
@@ -265,7 +302,7 @@ def _start_or_remove(node: str) -> str:
 
 
 def _replicas_of(
-    report: Report, deletions: int, refusal: _NoReport | None, *, is_starting: bool
+    user: User, report: Report, deletions: int, refusal: _NoReport | None, *, is_starting: bool
 ) -> DataCopy:
     """What a node's report says about its own store."""
     node = report["node"]
@@ -273,15 +310,15 @@ def _replicas_of(
         return DataCopy(_REPLICAS, node)
     if is_starting or report["finished"] < report["requested"]:
         state = "starting" if report["state"] == "idle" else report["state"]
-        return DataCopy(
-            _REPLICAS, node, f"{state}, {pluralize(report['pending_deletions'], 'deletion')} pending"
-        )
+        pending = f", {pluralize(report['pending_deletions'], 'deletion')} pending"  # in all namespaces
+        return DataCopy(_REPLICAS, node, state if user.erasure_scope else state + pending)
     if refusal is not None:
         return DataCopy(_REPLICAS, node, *refusal.args)
     if report["problems"]:
         return DataCopy(_REPLICAS, node, "; ".join(report["problems"]), _solve(node))
     if total := report["erased_timers"]:  # the user may not have the right to see their streams
-        return with_erased_timers(_REPLICAS, node, total, f"the log of {node} has their names")
+        names = ", ".join(report.get("first_erased_timers", ()) if user.reads_erasure_scope else ())
+        return with_erased_timers(_REPLICAS, node, total, names or f"the log of {node} has their names")
     return not_scavenged(_REPLICAS, node)
 
 

@@ -19,7 +19,7 @@ from allsource.cli.targets import Target, target_options
 from allsource.client import Client, DataCopy, ErasureReceipt
 from allsource.client.client import read_receipt
 from allsource.cluster.protocol.requests import ReadReceipt
-from allsource.storage.model.deletion.erasure_receipt import START, ReceiptId, receipt_json
+from allsource.storage.model.deletion.erasure_receipt import START, ReceiptId, namespaces_text, receipt_json
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
@@ -83,7 +83,8 @@ def receipt(
 
     With the ID of an earlier receipt, it covers the same erasures and deletions, and otherwise all so far.
     Unless a scavenge has confirmed them, the command runs one, as `allsource scavenge` does. It waits for
-    that, and for the read models that are running. It needs the role `delete`.
+    that, and for the read models that are running. It needs the role `delete`. For a namespace's user, it
+    covers only the namespace.
 
     Each copy is clear, or has its next step. The exit status is 0 only if all are clear.
     """
@@ -173,7 +174,8 @@ def _again(receipt_id: str, named: NamedCopies) -> str:
 def _lines(final: ErasureReceipt, again: str) -> list[str]:
     until = receipt_json(final)["until"]
     covers = f"all that was erased or deleted up to {until}" if until else "nothing was erased or deleted"
-    lines = [f"receipt {final.receipt_id}: {covers}"]
+    where = f", in {namespaces_text(final.namespaces)}" if final.namespaces else ""
+    lines = [f"receipt {final.receipt_id}: {covers}{where}"]
     for copy in final.copies:
         title = f"{copy.kind.replace('_', ' ')} {'on ' * (copy.kind == 'replicas')}{copy.name}"
         if copy.is_clear:

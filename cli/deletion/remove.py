@@ -150,7 +150,8 @@ def erase(wait: bool, backups: tuple[str, ...], exports: tuple[Path, ...], **opt
 
     Shows what it will remove, and asks. The events keep their ids, types and versions, and the streams keep
     their names. Without --version, a stream that gets new events after the preview is left unchanged, and
-    the exit status is 1. So it is if --label cannot read all streams. After an interruption, repeat it.
+    the exit status is 1. So it is if --label can read neither all streams nor the user's namespaces.
+    After an interruption, repeat it.
 
     --wait continues as `allsource receipt` does. The exit status is then 0 only if no listed copy has the
     data.

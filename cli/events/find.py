@@ -17,6 +17,7 @@ from allsource.cli.output import echo_buffered, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.client import Event, LabelErasure, NotFound
 from allsource.client.client import record_label_erasure, search_id, store_timer_barriers
+from allsource.storage.model.deletion.erasure_receipt import namespaces_text
 from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.subscriptions.searches import check_complete
 
@@ -138,6 +139,8 @@ def erase_by_label(
     if (is_needed and not yes) or not as_json:
         for line in _preview(result, len(result.streams) if dry_run else PREVIEW_STREAMS):
             (note if as_json else say)(printable(line))
+    if result.namespaces:
+        note(f"the erasure covers only {namespaces_text(result.namespaces)}")
     if result.is_restricted and (dry_run or (is_needed and not yes)):
         note("this user may not read all streams, so the erasure will be incomplete")
     if is_needed:
@@ -152,6 +155,7 @@ def erase_by_label(
             "events": result.events,
             "streams": streams,
             **({"timers": result.timers} if result.timers else {}),
+            **({"namespaces": list(result.namespaces)} if result.namespaces else {}),
         }
         show_json({"operation": "erase", "dry_run": dry_run, **counts, "restricted": result.is_restricted})
     elif is_needed:

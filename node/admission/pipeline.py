@@ -30,7 +30,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import refusal, scoped
-from allsource.node.admission.redaction import Reply, redacting
+from allsource.node.admission.redaction import Reply, redacting, with_erasure_scope
 from allsource.node.admission.users import User
 from allsource.node.load.sampler import RequestSampler
 from allsource.node.observe.audit import Audit
@@ -72,7 +72,7 @@ class Admission:
         refused: Callable[[AllsourceError], None] = lambda error: None,
         audit: Audit | None = None,
         sampler: RequestSampler | None = None,
-        receipts: Callable[[ReadReceipt, int, Reply], None] | None = None,
+        receipts: Callable[[User, ReadReceipt, int, Reply], None] | None = None,
     ) -> None:
         self._receipts = receipts
         self._receipt_audit = None if audit is None else _ReceiptAudit(audit)
@@ -108,7 +108,7 @@ class Admission:
                 if (denied := refusal(user, request)) is not None:
                     raise denied
                 if type(request) is FindEvents:
-                    request = scoped(user, request)
+                    request, reply = scoped(user, request), with_erasure_scope(user, reply)
                 reply = self.accounts.admit(name, request, redacting(user, request, reply))
             except AllsourceError as error:
                 if not (type(request) is ListStreams and granted_in(error)):  # else the listing continues
@@ -116,7 +116,7 @@ class Admission:
                 reply(error)
                 return
         if type(request) is ReadReceipt and self._receipts is not None:
-            self._receipts(request, timeout_ms, reply)
+            self._receipts(user, request, timeout_ms, reply)
             return
         try:
             service.submit(
@@ -309,6 +309,7 @@ class _ReceiptAudit:
             "remaining": [f"{copy.kind} {copy.name}" for copy in receipt.copies if not copy.is_clear],
             "scavenge": request.starts,
             "destroyed": list(request.destroyed),
+            **({"namespaces": list(receipt.namespaces)} if receipt.namespaces else {}),
         }
         if (who, fields) not in self._recent:
             self._recent.append((who, fields))

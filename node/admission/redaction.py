@@ -22,6 +22,7 @@ from allsource.cluster.protocol.requests import (
     ClusterView,
     DescribeCluster,
     FindEventId,
+    FoundPage,
     IdsPage,
     ListStreams,
     LookupIds,
@@ -153,6 +154,13 @@ def _own_retention(view: dict[str, Any], user: User) -> dict[str, Any]:
     if suspended := view.get("suspended_policies"):
         suspended = [each for each in suspended if user.sees_policy(each["prefix"])]
     return {"retention_holds": holds, "suspended_policies": suspended}
+
+
+def with_erasure_scope(user: User, reply: Reply) -> Reply:
+    """Wrap the `reply` of a search to add what the user's erasures by label cover (rule 149)."""
+    if (scope := user.erasure_scope) is None or not user.reads_erasure_scope:
+        return reply
+    return lambda page: reply(page._replace(erasable=scope) if isinstance(page, FoundPage) else page)
 
 
 def _may_have_errors(request: Request) -> bool:

@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple
 from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of
 from allsource.config.values import KIB, TIB, Count, Size, ValueKind
 from allsource.node.admission.grants import Grant, Rights, Role
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespace, Namespaces
 
 LimitName = Literal["connections", "inflight", "bytes_per_s", "events_per_s", "tag_bytes"]
@@ -97,6 +98,20 @@ class User:
             or any(name.startswith(prefix) for name in (*streams.beginnings, *streams.whole))
             for streams in (self.rights.read_streams, self.rights.delete_streams)
         )
+
+    @cached_property
+    def erasure_scope(self) -> ErasureScope | None:
+        """None if the user has the role `delete` in no namespace, or on all streams."""
+        names, streams = sorted(each.name for each in self.namespaces("delete")), self.rights.delete_streams
+        if not names or streams.covers_all():
+            return None
+        return ErasureScope(tuple(names), tuple(sorted(streams.whole)), streams.beginnings)
+
+    @cached_property
+    def reads_erasure_scope(self) -> bool:
+        """Whether it may read all streams of the namespaces in which it may delete."""
+        covers_all = self.rights.read_streams.covers_all
+        return all(all(map(covers_all, each.stream_prefixes)) for each in self.namespaces("delete"))
 
     @property
     def credentials(self) -> tuple[str, ...]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 from aiohttp import web
@@ -41,6 +41,9 @@ class Receipt(TypedDict):
     complete: Annotated[bool, Meta(description="Whether all `copies` are clear.")]
     copies: list[ReceiptCopy]
     unseen: Annotated[list[str], Meta(description="The kinds of copies that the store cannot see.")]
+    namespaces: NotRequired[
+        Annotated[list[str], Meta(description="Those that it covers, if not all streams.")]
+    ]
 
 
 class CompleteErasures(msgspec.Struct, forbid_unknown_fields=True):

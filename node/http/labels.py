@@ -15,6 +15,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from allsource.cluster.protocol.requests import AppendResult, ReadTimers, TimersPage, until_of
+from allsource.node.admission.users import User
 from allsource.node.http import responses, schemas, shapes
 from allsource.node.http.bodies import read_object
 from allsource.node.http.callers import caller_of
@@ -108,6 +109,14 @@ class ErasedByLabel(TypedDict):
     streams: Annotated[dict[str, int], Meta(description="The number of events for each stream.")]
     timers: NotRequired[Annotated[int, Meta(ge=1, description="The number of cancelled timers.")]]
     restricted: NotRequired[_Restricted]
+    namespaces: NotRequired[
+        Annotated[list[str], Meta(description="Those that it covers, if not all streams.")]
+    ]
+
+
+def _namespaces_of(user: User) -> tuple[str, ...]:
+    """Those that the user's erasures by label cover."""
+    return user.erasure_scope.namespaces if user.erasure_scope and user.reads_erasure_scope else ()
 
 
 async def _store_receipt(slot: ReceiptSlot | None, outcome: Outcome, *, has_changed: bool) -> None:
@@ -210,7 +219,8 @@ class LabelRoutes(ServiceRoutes):
         parameters=TIMEOUTS,
         body=EraseByLabel,
         example={"labels": ["customer:7"], "dry_run": True},
-        note="With a users file, this needs `read` on all streams, and `delete` on those found.",
+        note="With a users file, this needs `read` on all streams and `delete` on those found, or"
+        " both in a namespace.",
     )
     async def erase(self, request: web.Request) -> web.Response:
         """Remove the data, metadata and labels of all events that have all the labels.
@@ -223,9 +233,8 @@ class LabelRoutes(ServiceRoutes):
         user = caller_of(request).user
         if identity is not None and (user.is_superuser or user.has("delete")):  # others erase nothing
             partition, labels = identity.number("partition") % self.partitions, sorted(search.labels)
-            slot = ReceiptSlot(
-                self.own_submit(left_ms), partition, receipt_key(identity, ascii(labels).encode())
-            )
+            content = ascii(labels) + " ".join(_namespaces_of(user))
+            slot = ReceiptSlot(self.own_submit(left_ms), partition, receipt_key(identity, content.encode()))
         try:
             erased = await self._erase(request, search, left_ms, slot, dry_run=body.dry_run)
         except ErasureIncomplete as error:
@@ -242,6 +251,8 @@ class LabelRoutes(ServiceRoutes):
             result["timers"] = erased.timers
         if erased.is_restricted:
             result["restricted"] = True
+        if erased.namespaces:
+            result["namespaces"] = list(erased.namespaces)
         return responses.respond(request, result)
 
     async def _erase(
@@ -286,7 +297,7 @@ class LabelRoutes(ServiceRoutes):
 
         if slot is not None and (receipt := await slot.read()) is not None:
             searches.check_complete(LabelErasure({}), may_read_all=receipt.outcome != Outcome.RESTRICTED)
-            return LabelErasure({})
+            return LabelErasure({}, namespaces=_namespaces_of(caller_of(request).user))
         return await searches.erase_by_label(
             search,
             self.partitions,

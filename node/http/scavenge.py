@@ -15,7 +15,8 @@ from msgspec import Meta
 from allsource.node.checkpoints import ScavengeControl
 from allsource.node.http.bodies import read_body
 from allsource.node.http.callers import audited, caller_of
-from allsource.node.http.operations import NEEDS_LEADER, Operation, Returns
+from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
+from allsource.node.http.queries import Query
 from allsource.node.http.responses import respond
 from allsource.node.http.shapes import CheckpointFacts
 from allsource.node.observe.audit import Audit
@@ -23,6 +24,7 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import DiskFull, OutcomeUnknown
 
 BODY_BYTES_MAX = 1 << 10
+_WITHIN = "Nodes set it for the receipt of a namespace's user: a digest of the streams that it may delete."
 
 
 class StartScavenge(msgspec.Struct, forbid_unknown_fields=True):
@@ -32,6 +34,7 @@ class StartScavenge(msgspec.Struct, forbid_unknown_fields=True):
         int,
         Meta(ge=0, le=NUMBER_MAX, description="The lowest `prepared` of an earlier request to all nodes."),
     ] = 0
+    within: Annotated[str, Meta(description=_WITHIN)] = ""
 
 
 class StoreCopy(TypedDict):
@@ -51,6 +54,7 @@ class ScavengeReport(TypedDict):
     finished: Annotated[int, Meta(description="The requests up to this id have ended.")]
     problems: Annotated[list[str], Meta(description="Why the last finished request is incomplete.")]
     erased_timers: Annotated[int, Meta(description="Pending timers that keep a receipt incomplete.")]
+    first_erased_timers: NotRequired[Annotated[list[str], Meta(description="Only with `within`.")]]
     pending_deletions: Annotated[int, Meta(description="Deletions whose data is still in the log.")]
     rewritten_entries: Annotated[int, Meta(description="Since the node started.")]
     removed_bytes: Annotated[int, Meta(description="Since the node started.")]
@@ -89,7 +93,9 @@ class ScavengeRoutes:
             body = (await read_body(request, BODY_BYTES_MAX)).decoded(StartScavenge)
         caller_of(request).check_again()
         return respond(
-            request, await audited(self.audit, request, "scavenge", self.scavenging.start(body.covers)), 202
+            request,
+            await audited(self.audit, request, "scavenge", self.scavenging.start(body.covers, body.within)),
+            202,
         )
 
     @Operation(
@@ -97,6 +103,7 @@ class ScavengeRoutes:
         "readScavenge",
         {200: Returns("The report.", ScavengeReport)},
         errors=NEEDS_LEADER,
+        parameters=(Parameter("within", "query", _WITHIN, {"type": "string"}),),
         role="admin",
     )
     async def report(self, request: web.Request) -> web.Response:
@@ -105,4 +112,4 @@ class ScavengeRoutes:
         A scavenge has ended when `finished` has reached the `requested` of its response. It is complete if
         `problems` is empty.
         """
-        return respond(request, await self.scavenging.report())
+        return respond(request, await self.scavenging.report(Query(request).optional("within") or ""))

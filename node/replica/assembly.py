@@ -61,7 +61,7 @@ from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Po
 from allsource.node.replica.move_watch import MoveWatch
 from allsource.node.replica.planned_pauses import PlannedPauses
 from allsource.node.replica.reporter import Reporter
-from allsource.node.replica.scavenger import Scavenger
+from allsource.node.replica.scavenger import RETENTION_UNAPPLIED, Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.replica.space_meter import SpaceMeter
 from allsource.node.replica.timers import Timers
@@ -616,7 +616,7 @@ def _build_scavenger(
         background=base.background,
         submit=base.service.submit,
         preparations={
-            "the retention policies were not applied": retention.apply_now,
+            RETENTION_UNAPPLIED: retention.apply_now,
             "stored errors of consumer groups were not removed": errors.remove_now,
             "the snapshots of removed events were not removed": snapshots.remove_now,
         },

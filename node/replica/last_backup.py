@@ -25,6 +25,7 @@ from allsource.storage.model.cleanup.backup_wait import (
     reported_backup,
     waiting_period,
 )
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.errors import AllsourceError, DiskFull
 
 _FILE_SIZES = ("rocksdb_sst_bytes", "rocksdb_blob_bytes")
@@ -89,14 +90,14 @@ class LastBackup:
             with suppress(AllsourceError):
                 note_backup(self._storage, reported_backup(beat.backup_us, beat.wall_us, now_us), now_us)
 
-    def wait(self) -> BackupWait | None:
+    def wait(self, ended_in: tuple[ErasureScope, ...] = ()) -> BackupWait | None:
         """The deletions that wait for a backup now."""
         backup_us = stored_backup_us(self._storage)
         if not self.wait_us or not backup_us or self._lacks_space():
             return None
         now_us = self.timestamp_us()
         backup_us = reported_backup(backup_us, self._wall_us(), now_us)
-        return BackupWait(waiting_period(backup_us, now_us, self.wait_us))
+        return BackupWait(waiting_period(backup_us, now_us, self.wait_us), ended_in)
 
     def _lacks_space(self) -> bool:
         refusal, properties = self._storage.pressure(), self._storage.properties()

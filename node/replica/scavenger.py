@@ -11,7 +11,8 @@ replica has cleared that record and the files are purged, or when it can name wh
 the node restarts first, the background rounds continue the work, and end it with a complete purge.
 A request also waits for the copies that read a checkpoint from before its purge (`copying.sender`).
 
-Background rounds leave a user's deletions for the next backup (`model.cleanup.backup_wait`).
+Background rounds leave a user's deletions for the next backup (`model.cleanup.backup_wait`). A request
+for a namespace's user leaves those outside its scope, and confirms only that scope (rule 150).
 
 A checkpoint stores what had been purged when it was taken (`Purged`). It may hold deleted data if any
 partition has a newer deletion record, including a partition that has since moved to another node.
@@ -29,6 +30,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
@@ -47,7 +49,8 @@ from allsource.storage.model.cleanup.scavenge import (
     progress_of,
     rewritten_as_of,
 )
-from allsource.storage.model.deletion.erasure_receipt import summarized
+from allsource.storage.model.deletion.erasure_receipt import ErasedTimers, summarized
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotFound, Overloaded
 from allsource.storage.model.partition import deletions_stream
 
@@ -75,6 +78,9 @@ _PURGE_PAUSE_FACTOR = 4
 """After a background purge, the next one waits this many times as long as it took."""
 _KEY, _ABSENT_KEY = "scavenger", "scavenger-absent"
 _PURGE_DUE_KEY, _COVERAGE_KEY = "scavenger-purge-due", "scavenger-coverage"
+_WITHIN_KEY = "scavenger-coverage-within"
+RETENTION_UNAPPLIED = "the retention policies were not applied"
+"""The preparation that a request with a scope omits, because it is mostly the work of others."""
 
 LIMIT_US = 600_000_000
 REQUESTED_LIMIT_US = 10_000_000
@@ -123,6 +129,24 @@ class Purged(msgspec.Struct, frozen=True):
     absent: frozenset[int] = frozenset()
     """The partitions of which the files hold no data."""
     coverage: Coverage = Coverage()
+    within: dict[str, Coverage] = {}
+    """By the key of a scope, what is confirmed for its streams alone."""
+
+
+class _Requests(msgspec.Struct):
+    """The requests for one scope, or for the whole store."""
+
+    scope: ErasureScope | None = None
+    newest: int = 0
+    """Its id."""
+    covering: Coverage = Coverage()
+    """What it confirms, if it ends without a problem."""
+    unapplied: Sequence[str] = ()
+    """Why it could not make its own deletions."""
+    problems: Sequence[str] = ()
+    """Why the newest finished request is incomplete."""
+    erased_timers: ErasedTimers = ErasedTimers()
+    """Those that have kept that request from confirming the erasures (rule 146)."""
 
 
 def share_to_keep_up(least: int, worked_us: int, took_us: int, arrived_in_us: int) -> int:
@@ -249,8 +273,10 @@ class Scavenger:
         """Whether an earlier process has left a request without its complete purge."""
         confirmed = storage.get_meta(_COVERAGE_KEY)
         self._coverage = msgspec.msgpack.decode(confirmed, type=Coverage) if confirmed else Coverage()
-        self._covering = Coverage()
-        """What the newest request confirms, if it ends without a problem."""
+        within = storage.get_meta(_WITHIN_KEY)
+        self._within = msgspec.msgpack.decode(within, type=dict[str, Coverage]) if within else {}
+        self._requests: dict[str, _Requests] = {}
+        """By the key of their scope, which is empty for the whole store."""
         self.before_round: list[Callable[[], Awaitable[None]]] = []
         """Observers, which get a turn every few seconds once the store has deletions."""
         self._saving = asyncio.Lock()
@@ -261,12 +287,6 @@ class Scavenger:
         self._is_stopped = False
         self._requested = self._finished = 0
         """The ids of the newest request and of the newest finished one: their times in microseconds."""
-        self._problems: list[str] = []
-        """Why the newest finished request is incomplete."""
-        self._unapplied: list[str] = []
-        """Why the newest request could not make its own deletions."""
-        self._erased_timers = 0
-        """How many have kept the newest finished request from confirming the erasures (rule 146)."""
         self._state = "idle"
         self._pending: dict[int, int] = {}
         """By partition, the deletion records whose data is still in the log."""
@@ -289,7 +309,7 @@ class Scavenger:
             if running is not None:
                 running.cancel()
 
-    async def request(self, covers: Coverage | None = None) -> int:
+    async def request(self, covers: Coverage | None = None, scope: ErasureScope | None = None) -> int:
         """Apply the retention policies, and start a complete scavenge. `report` shows its progress. Returns
         the number of deletion records for which this node has made its own deletions, or 0 (rule 143)."""
         records = await asyncio.gather(*map(self._newest_record, self._partitions))
@@ -297,15 +317,17 @@ class Scavenger:
         unapplied = []
         for problem, prepare in self._preparations.items():
             try:
-                await prepare()
+                if scope is None or problem != RETENTION_UNAPPLIED:
+                    await prepare()
             except AllsourceError as error:  # what is already deleted can still be removed
                 unapplied.append(f"{problem}: {error.message}")
-        self._unapplied = unapplied
         async with self._saving:
             await self._save(self._stored or _DurableState(), self._absent, is_purge_due=True)
             self._requested = max(self._requested + 1, self._wall_us())
+            requests = self._requests.setdefault(scope.key if scope else "", _Requests(scope))
+            requests.newest, requests.unapplied = self._requested, unapplied
             if covers is not None and covers.deletions <= known:
-                self._covering = max(self._covering, covers)
+                requests.covering = max(requests.covering, covers)
         self._wake()
         return 0 if unapplied else known
 
@@ -314,16 +336,18 @@ class Scavenger:
         """Whether a copy to another node still reads a checkpoint from before the last purge."""
         return self._sender is not None and self._sender.has_retired
 
-    def report(self) -> dict[str, Any]:
-        """The state of scavenging on this node, as JSON."""
+    def report(self, within: str = "") -> dict[str, Any]:
+        """The state of scavenging on this node as JSON, with the requests for the scope of this key."""
+        requests = self._requests.get(within, _Requests())
         stored = self._stored or _DurableState()
         is_held = self.is_held
         return {
             "state": "waiting" if is_held else self._state,
-            "requested": self._requested,
+            "requested": requests.newest,
             "finished": 0 if is_held else self._finished,
-            "problems": self._problems,
-            "erased_timers": self._erased_timers,
+            "problems": list(requests.problems),
+            "erased_timers": requests.erased_timers.total,
+            **({"first_erased_timers": list(requests.erased_timers.first)} if within else {}),
             "pending_deletions": sum(self._pending.values()),
             "rewritten_entries": self._rewritten_entries,
             "removed_bytes": self._removed_bytes,
@@ -338,6 +362,7 @@ class Scavenger:
             (self._stored or _DurableState()).cleared,
             frozenset(absent).difference(self._kept),
             self._coverage if self._coverage.map_version == self._map_version() else Coverage(),
+            {key: each for key, each in self._within.items() if each.map_version == self._map_version()},
         )
 
     def may_hold_deleted(self, copy: Purged) -> bool:
@@ -378,15 +403,12 @@ class Scavenger:
 
     async def _work(self) -> None:
         request, problems, pause_s = self._requested, [], ROUND_S
-        covering = self._covering
+        due = {key: replace(each) for key, each in self._requests.items() if each.newest > self._finished}
         try:
             for observe in self.before_round:
                 await observe()
             if request > self._finished:
-                self._erased_timers = await self._count_erased_timers() if covering > self._coverage else 0
-                problems = [*self._unapplied, *await self._serve(request)]
-                if not problems and not self._erased_timers and covering > self._coverage:
-                    await self._confirm(covering)
+                problems = await self._serve_and_confirm(request, due)
             else:
                 pause_s = await self._background()
         except AllsourceError as error:
@@ -398,18 +420,35 @@ class Scavenger:
             self._failures += 1
             self._log.exception("unexpected error while scavenging")
         if request > self._finished:
-            self._finished, self._problems = request, problems
-            self._log.info("finished the requested scavenge", problems=problems)
+            self._finished = request
+            for key, each in due.items():
+                self._requests[key].problems = [*each.unapplied, *problems]
+            unapplied = [problem for each in due.values() for problem in each.unapplied]
+            self._log.info("finished the requested scavenge", problems=[*unapplied, *problems])
         self._task, self._state = None, "idle"
         self._timer = self._loop.call_later(0 if self._requested > request else pause_s, self._wake)
 
-    async def _count_erased_timers(self) -> int:
-        total, first = await summarized(
-            erased_timers(self._storage, self._commits(), self._submit, self.background)
+    async def _serve_and_confirm(self, request: int, due: Mapping[str, _Requests]) -> list[str]:
+        """One scavenge serves the requests of all scopes, so that none waits for a queue of others."""
+        confirmable: dict[str, Coverage] = {}
+        for key, each in due.items():
+            is_new = each.covering > max(self._coverage, self._within.get(key, Coverage()))
+            timers = await self._find_erased_timers(each.scope) if is_new else ErasedTimers()
+            self._requests[key].erased_timers = timers
+            if is_new and not (timers.total or each.unapplied):
+                confirmable[key] = each.covering
+        scopes = () if "" in due else tuple(each.scope for each in due.values() if each.scope)
+        if not (problems := await self._serve(request, scopes)) and confirmable:
+            await self._confirm(confirmable)
+        return problems
+
+    async def _find_erased_timers(self, scope: ErasureScope | None) -> ErasedTimers:
+        timers = await summarized(
+            erased_timers(self._storage, self._commits(), self._submit, self.background, scope)
         )
-        if total:
-            self._log.warning("pending timers may hold the data of erased events", total=total, first=first)
-        return total
+        if timers.total:
+            self._log.warning("pending timers may hold the data of erased events", **timers._asdict())
+        return timers
 
     async def _background(self) -> float:
         """One round. Returns the pause until the next."""
@@ -428,15 +467,17 @@ class Scavenger:
             self._purge_at_us = self._steady_us() + _PURGE_PAUSE_FACTOR * (self._steady_us() - began_us)
         return _POLL_S if unfinished and not self._obstacle() else ROUND_S
 
-    async def _serve(self, request: int) -> list[str]:
-        """Carry out a request. Returns what prevents its completion."""
+    async def _serve(self, request: int, scopes: tuple[ErasureScope, ...]) -> list[str]:
+        """Carry out a request, for these scopes or else for the whole store. Returns what prevents its
+        completion."""
+        self._examined.clear()  # the records that were left to wait may be due now
         self._state = "waiting"
         records = await asyncio.gather(*map(self._newest_record, self._partitions))
         self._newest = newest = dict(enumerate(records))
         began_us, seen, moved_at = self._wall_us(), None, self._loop.time()
         commits = self._commits()
         while True:
-            unfinished = await self._round(began_us, is_requested=True, at_least=commits)
+            unfinished = await self._round(began_us, is_requested=True, at_least=commits, scopes=scopes)
             left = {p: why for p, record in newest.items() if (why := self._why_not_cleared(p, record))}
             if not left and not unfinished:
                 break
@@ -483,7 +524,12 @@ class Scavenger:
             return ""
         if isinstance(record, str):
             return record
-        core, is_cleared = self._replica.core, progress_of(self._storage, partition).cleared >= record
+        number, examined = self._examined.get(partition, (0, 0))  # only a request with scopes has any
+        ahead = examined if number == self._kept[partition] else 0
+        core, is_cleared = (
+            self._replica.core,
+            max(ahead, progress_of(self._storage, partition).cleared) >= record,
+        )
         if not is_cleared and core.copy_waits(core.node_id, partition):
             return "the copy of the replica waits for disk space, or the cluster is paused"
         if record and self._copies_awaited([partition]):
@@ -493,7 +539,12 @@ class Scavenger:
         return "" if is_cleared else "the replica has not received the newest deletion"
 
     async def _round(
-        self, prune_until_us: int, *, is_requested: bool, at_least: Mapping[int, int] | None = None
+        self,
+        prune_until_us: int,
+        *,
+        is_requested: bool,
+        at_least: Mapping[int, int] | None = None,
+        scopes: tuple[ErasureScope, ...] = (),
     ) -> Collection[int]:
         """Scavenge each partition once. With `at_least`, only those that it names. Returns the partitions
         that have more to prune, or whose stored commit index is below their value in `at_least`."""
@@ -503,7 +554,7 @@ class Scavenger:
         )
         began_us, self._worked_us = self._steady_us(), 0
         commits = self._commits()  # what is committed during the round must not prolong it
-        wait = None if is_requested else self.last_backup.wait()
+        wait = None if is_requested and not scopes else self.last_backup.wait(scopes)
         self._state, self._slice_began_us = "rewriting", began_us
 
         def plan(partition: int, examined: int) -> tuple[Scavenge, int]:
@@ -633,10 +684,12 @@ class Scavenger:
         await asyncio.to_thread(self._storage.sync_meta)
         self._stored, self._absent = stored, absent
 
-    async def _confirm(self, coverage: Coverage) -> None:
-        self._storage.stage_meta({_COVERAGE_KEY: msgspec.msgpack.encode(coverage)})
+    async def _confirm(self, confirmed: Mapping[str, Coverage]) -> None:
+        coverage, encode = confirmed.get("", self._coverage), msgspec.msgpack.encode
+        within = {key: each for key, each in {**self._within, **confirmed}.items() if each > coverage}
+        self._storage.stage_meta({_COVERAGE_KEY: encode(coverage), _WITHIN_KEY: encode(within)})
         await asyncio.to_thread(self._storage.sync_meta)
-        self._coverage = coverage
+        self._coverage, self._within = coverage, within
 
     # -- the state of the partitions
 

@@ -12,6 +12,7 @@ from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.interface import Storage
 from allsource.storage.model.deletion.deletions import TYPES, record_of
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
@@ -20,9 +21,13 @@ from allsource.storage.reading.timers import append_at, timers_at
 
 
 async def erased_timers(
-    log: Storage, partitions: Iterable[int], submit: SubmitSystem, background: Background
+    log: Storage,
+    partitions: Iterable[int],
+    submit: SubmitSystem,
+    background: Background,
+    scope: ErasureScope | None,
 ) -> AsyncIterator[tuple[str, str]]:
-    """The stream and the name of each in these replicas. Raises the errors of a read."""
+    """The stream and the name of each in these replicas, within the scope. Raises the errors of a read."""
 
     async def ask(request: Request) -> object:
         await asyncio.sleep(0)  # the service may respond at once
@@ -35,6 +40,8 @@ async def erased_timers(
             async for record in reads.stream(records, types=[TYPES["erase"]]):
                 erased_at[record_of(record.data, record.metadata)[0].stream] = record.position
         for stream, position in erased_at.items():
+            if scope is not None and not scope.covers(stream):
+                continue
             for name in await background.run(_names_in, log, partition, stream, position):
                 yield stream, name
 

@@ -22,6 +22,7 @@ from allsource.storage.groups.group_records import (
 )
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import TYPES, record_of
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import DELETIONS, deletions_stream
@@ -51,9 +52,15 @@ _REMOVALS = (TYPES["erase"], TYPES["delete"])
 
 
 async def erasure_progress(
-    store: GroupReader, group: str, partition_count: int, partitions: Sequence[int], until_us: int
+    store: GroupReader,
+    group: str,
+    partition_count: int,
+    partitions: Sequence[int],
+    until_us: int,
+    scope: ErasureScope | None = None,
 ) -> ErasureProgress:
-    """`partitions` are those that may have deletion records. Raises the errors of reads."""
+    """`partitions` are those that may have deletion records. With a `scope`, only the notices about its
+    streams count. Raises the errors of reads."""
     stored = (await read_definition(store, group)).filter
     kinds = await asyncio.gather(*[store.read_mark(each, table_mark(group)) for each in partitions])
     if not (any(kind.position for kind in kinds) or (stored and stored.notices)):
@@ -71,7 +78,7 @@ async def erasure_progress(
 
     async def progress_in(partition: int, kind: int) -> ErasureProgress:
         records = deletions_stream(partition, partition_count)
-        notices = _Notices(store, records, wanted, until_us)
+        notices = _Notices(store, records, wanted, until_us, scope)
         # The mark comes first, because it passes a notice only after the notice is parked.
         mark = await store.read_mark(partition, mark_of_group(group))
         letters = await DeadLetters.read(store, parked_stream(group, partition, partition_count))
@@ -81,7 +88,9 @@ async def erasure_progress(
             return "keeps"
         if kind == HAS_TABLE and ignored_until_us:
             passed = await erasures_at(store, records, wanted, range(1, mark.position + 1))
-            if any(notice.timestamp_us <= ignored_until_us for notice in passed):
+            if any(
+                notice.timestamp_us <= ignored_until_us and notices.is_within(notice) for notice in passed
+            ):
                 return "unaware"
         if await notices.any_at(await skipped_positions(store, group, partition)):
             return "skipped"
@@ -92,6 +101,17 @@ async def erasure_progress(
 
     found = await asyncio.gather(*map(in_one_claim, partitions, kinds, strict=False))
     return next((each for each in _WORST_FIRST if each in found), "clear")
+
+
+async def last_filter(store: GroupReader, group: str) -> GroupFilter | None:
+    """The newest filter that the group has stored, even if it was reset since."""
+    with suppress(NotFound):
+        definitions = store.stream(stream_of_group(group), backward=True, types=[CREATED])
+        async with aclosing(definitions):
+            async for event in definitions:
+                if (stored := definition_in([event]).filter) is not None:
+                    return stored
+    return None
 
 
 async def _asked_since_us(store: GroupReader, group: str) -> int:
@@ -159,9 +179,20 @@ def _is_removal(event: ParkedEvent | DiscardedEvent) -> bool:
 class _Notices:
     """The notices in one deletion stream up to a time, about the streams that pass a filter."""
 
-    def __init__(self, store: GroupReader, records: str, wanted: GroupFilter, until_us: int) -> None:
+    def __init__(
+        self,
+        store: GroupReader,
+        records: str,
+        wanted: GroupFilter,
+        until_us: int,
+        scope: ErasureScope | None,
+    ) -> None:
         self._store, self._records, self._until_us = store, records, until_us
-        self._wanted = wanted
+        self._wanted, self._scope = wanted, scope
+
+    def is_within(self, record: Event) -> bool:
+        """Whether the record is about a stream within the scope."""
+        return self._scope is None or self._scope.covers(record_of(record.data, record.metadata)[0].stream)
 
     async def any_at(self, positions: range) -> bool:
         """Whether one has any of these positions. A later notice counts too, unless all the positions are
@@ -176,17 +207,23 @@ class _Notices:
                     is_covered = record.timestamp_us <= self._until_us
                     if record.position < positions.start:
                         return has_later and is_covered
-                    if record.position in positions and _is_notice_for(self._wanted, record):
+                    if (
+                        record.position in positions
+                        and _is_notice_for(self._wanted, record)
+                        and self.is_within(record)
+                    ):
                         if is_covered:
                             return True
                         has_later = True
         return has_later
 
     async def any_parked(self, letters: DeadLetters) -> bool:
-        """Whether a notice is parked that is not known to be later."""
-        versions = [each.version for each in letters.parked.values() if _is_removal(each)]
-        if not versions:
-            return False
-        first = min(versions)
-        page = await self._store.read_stream(self._records, from_version=first, limit=1, backward=True)
-        return not any(each.version == first and each.timestamp_us > self._until_us for each in page.events)
+        """Whether a notice is parked that is not known to be later, or outside the scope."""
+        for version in sorted(each.version for each in letters.parked.values() if _is_removal(each)):
+            page = await self._store.read_stream(
+                self._records, from_version=version, limit=1, backward=True
+            )
+            record = next((each for each in page.events if each.version == version), None)
+            if record is None or record.timestamp_us > self._until_us or self.is_within(record):
+                return record is None or record.timestamp_us <= self._until_us
+        return False

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from allsource.storage.model.deletion.erasure_receipt import (
     UNSEEN,
+    UNSEEN_IN_NAMESPACE,
     DataCopy,
     ErasureReceipt,
     ReceiptId,
@@ -14,7 +15,7 @@ from allsource.storage.model.deletion.erasure_receipt import (
 )
 from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.receipts.read_models import ReceiptStore, read_model_copies
+from allsource.storage.receipts.read_models import Audience, ReceiptStore, read_model_copies
 
 
 async def issue(
@@ -22,6 +23,7 @@ async def issue(
     receipt_id: str,
     files: Callable[[ReceiptId], Awaitable[Sequence[DataCopy]]],
     unseen: Sequence[str] = (),
+    audience: Audience | None = None,
 ) -> ErasureReceipt:
     """The receipt with this id, or a new one. `files` reports on the store's own files, and `unseen` are
     the copies of them that it cannot see. Raises `InvalidRequest` for an id of another store."""
@@ -35,8 +37,11 @@ async def issue(
             " in this store"
         )
     partitions = [partition for partition, version in enumerate(versions) if version]
-    read_models, kept = await read_model_copies(store, partitions, covered.until_us)
-    return ErasureReceipt(str(covered), (*await files(covered), *read_models), (*kept, *UNSEEN, *unseen))
+    read_models, kept = await read_model_copies(store, partitions, covered.until_us, audience)
+    copies, unseen = (*await files(covered), *read_models), (*kept, *UNSEEN, *unseen)
+    if audience is None:
+        return ErasureReceipt(str(covered), copies, unseen)
+    return ErasureReceipt(str(covered), copies, (*unseen, *UNSEEN_IN_NAMESPACE), audience.scope.namespaces)
 
 
 async def _newest_record(store: ReceiptStore, partition: int) -> tuple[int, int]:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from shlex import quote
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from allsource.storage.groups.erasure_progress import ErasureProgress, erasure_progress
+from allsource.storage.groups.erasure_progress import ErasureProgress, erasure_progress, last_filter
 from allsource.storage.groups.group_records import GroupReader, current_failures, newest_type
 from allsource.storage.groups.pause_wait import Assignment
 from allsource.storage.model.deletion.erasure_receipt import DataCopy
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.stream_names.groups import group_exists
 
 _REBUILD = "rebuild it with `allsource rebuild`"
+_FOREIGN = "(of another namespace)"
+_ASK_OPERATOR = "ask an operator, whose receipt names it"
 
 
 class ReceiptStore(GroupReader, Protocol):
@@ -29,23 +32,45 @@ class ReceiptStore(GroupReader, Protocol):
     async def assignment(self, group: str) -> Assignment: ...
 
 
+class Audience(NamedTuple):
+    """A namespace's user who asks for a receipt (rule 151). The functions take a group's name."""
+
+    scope: ErasureScope
+    is_foreign: Callable[[str], bool]
+    """Whether the group is another namespace's, and its name is hidden from the user."""
+    may_read: Callable[[str], bool]
+    """Whether one of the group's consumers may read streams within the scope."""
+
+    async def is_concerned_by(self, store: ReceiptStore, group: str) -> bool:
+        """Whether the group can have read events within the scope."""
+        if (wanted := await last_filter(store, group)) is None:
+            return self.may_read(group)
+        return self.scope.overlaps(wanted.prefixes or (wanted.prefix,))
+
+
 async def read_model_copies(
-    store: ReceiptStore, partitions: Sequence[int], until_us: int
+    store: ReceiptStore, partitions: Sequence[int], until_us: int, audience: Audience | None = None
 ) -> tuple[list[DataCopy], list[str]]:
     """The read models as of the deletion records up to a time in these partitions. Those that keep erased
     data by their own declaration come separately, as what the store cannot see."""
     found = await asyncio.gather(*map(store.groups_in, range(store.partition_count)))
-    copies, unseen = [], []
+    copies, unseen, scope = [], [], audience.scope if audience else None
     for group in sorted(name for names in found for name in names):
+        if audience and not await audience.is_concerned_by(store, group):
+            continue
         if not group_exists(await newest_type(store, group)):
             continue
-        progress = await erasure_progress(store, group, store.partition_count, partitions, until_us)
+        progress = await erasure_progress(store, group, store.partition_count, partitions, until_us, scope)
+        name = _FOREIGN if audience and audience.is_foreign(group) else group
         if progress == "keeps":
-            unseen.append(f'what the read model {group} keeps, which has on_erased="keep"')
+            unseen.append(f'what the read model {name} keeps, which has on_erased="keep"')
         elif progress == "discarded":
-            unseen.append(f"what the read model {group} keeps, whose notice a user has discarded")
+            unseen.append(f"what the read model {name} keeps, whose notice a user has discarded")
         elif progress != "no_table":
-            copies.append(DataCopy("read_model", group, *await _problem_of(store, group, progress)))
+            problem, step = await _problem_of(store, group, progress)
+            copies.append(
+                DataCopy("read_model", name, problem, _ASK_OPERATOR if step and name != group else step)
+            )
     return copies, unseen
 
 

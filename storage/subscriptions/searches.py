@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.appends.append import AppendRequest
@@ -27,6 +28,7 @@ from allsource.storage.model.deletion.deletions import (
     timer_barrier,
     timer_erasure,
 )
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -111,13 +113,14 @@ class LabelErasure:
     """What `erase_by_label` has erased, or would erase in a dry run.
 
     `streams` has the number of events for each stream, and `timers` that of the cancelled timers. In a dry
-    run, `is_restricted` means that the user may not read all streams, so the erasure would raise
-    `ErasureIncomplete`.
+    run, `is_restricted` means that the user lacks the role `read`, so the erasure would raise
+    `ErasureIncomplete`. `namespaces` are those that it covers, or empty for the whole store.
     """
 
     streams: dict[str, int]
     is_restricted: bool = False
     timers: int = 0
+    namespaces: tuple[str, ...] = ()
 
     @property
     def events(self) -> int:
@@ -198,14 +201,16 @@ async def erase_by_label(
 
     Nothing is erased until the search is complete and the user is known to have the grant for each stream.
     An erased event has no labels, so a repeated call finds exactly what an interrupted one has left.
-    Raises `ErasureIncomplete` at the end if the user's grants did not cover the search.
+    Raises `ErasureIncomplete` at the end if the user's grants did not cover the search. For a namespace's
+    user, only what it may delete is searched (rule 149).
     """
     cancelled = _Timers(first.labels)
     await cancelled.add_labelled(timers)
-    versions, is_restricted = await _versions_found(first, partition_count, fetch)
+    versions, is_restricted, scope = await _versions_found(first, partition_count, fetch)
+    namespaces = scope.namespaces if scope else ()
     planned = {stream: len(versions[stream]) for stream in sorted(versions)}
     await cancelled.add_unlabelled(planned, set_with)
-    pending = cancelled.counts
+    pending = Counter({stream: n for stream, n in cancelled.counts.items() if _is_within(scope, stream)})
 
     async def check_grant(stream: str) -> None:
         with suppress(WrongExpectedVersion):  # it comes after the grant's check
@@ -213,7 +218,7 @@ async def erase_by_label(
 
     await for_each({*planned, *pending}, check_grant)
     if dry_run:
-        return LabelErasure(planned, is_restricted, pending.total())
+        return LabelErasure(planned, is_restricted, pending.total(), namespaces)
     erased: Counter[str] = Counter()
     refusals: list[AllsourceError] = []
     removals = _Removals(remove)
@@ -232,7 +237,9 @@ async def erase_by_label(
     try:
         if pending:
             await for_each(pending, cancel_timers)
-            versions, _ = await _versions_found(first, partition_count, fetch)  # some may have fired
+            again = await _versions_found(first, partition_count, fetch)  # some may have fired
+            versions = again.versions
+            is_restricted |= again.is_restricted or again.scope != scope
         await for_each(sorted(versions), erase_stream)
         if refusals:
             raise refusals[0]
@@ -242,7 +249,7 @@ async def erase_by_label(
         raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
     if append is not None:
         await record_erasure(append)
-    done = LabelErasure(dict(sorted(erased.items())), timers=pending.total())
+    done = LabelErasure(dict(sorted(erased.items())), False, pending.total(), namespaces)
     may_delete = await erase_ended_timers(remove, partition_count)
     check_complete(done, may_read_all=not is_restricted, may_delete=may_delete)
     return done
@@ -261,7 +268,7 @@ def check_complete(done: LabelErasure, *, may_read_all: bool = True, may_delete:
     raise ErasureIncomplete(
         f"the erasure is incomplete. It has erased {pluralize(done.events, 'event')} and cancelled"
         f" {pluralize(done.timers, 'timer')}. {'. '.join(lacks.values())}. Repeat it as a user who has the"
-        " role read on all streams, and the role delete",
+        " role read on all streams, and the role delete; or both roles in each of its namespaces",
         roles=list(lacks),
         events=done.events,
         streams=done.streams,
@@ -318,16 +325,29 @@ async def erase_ended_timers(remove: Remove, partition_count: int, tag: str | No
     return not rejected
 
 
-async def _versions_found(
-    first: FindEvents, partition_count: int, fetch: Fetch
-) -> tuple[dict[str, list[int]], bool]:
-    """The versions of the found events by stream, and whether the search was restricted."""
+class _Erasable(NamedTuple):
+    """The result of an erasure's search."""
+
+    versions: dict[str, list[int]]
+    """Those of the found events within the scope, by stream."""
+    is_restricted: bool
+    """Whether the search has left out streams within the scope."""
+    scope: ErasureScope | None
+
+
+def _is_within(scope: ErasureScope | None, stream: str) -> bool:
+    return scope is None or scope.covers(stream)
+
+
+async def _versions_found(first: FindEvents, partition_count: int, fetch: Fetch) -> _Erasable:
     merge = MergedFind(first, partition_count, PAGE_EVENTS)
     versions: dict[str, list[int]] = {}
     while merge.questions():
         for event in await next_events(merge, fetch):
             versions.setdefault(event.stream, []).append(event.version)
-    return versions, merge.is_restricted
+    scope = merge.erasable.pop() if len(merge.erasable) == 1 else None
+    within = {stream: some for stream, some in versions.items() if _is_within(scope, stream)}
+    return _Erasable(within, merge.is_restricted and scope is None, scope)
 
 
 async def _ranges_of(versions: list[int]) -> Ranges:

@@ -41,7 +41,7 @@ class StubBackups(StubCheckpoints):
 class StubScavenging:
     """A stub that scavenges nothing, but enables the routes."""
 
-    async def start(self, covers: int = 0) -> dict[str, Any]:
+    async def start(self, *_: object) -> dict[str, Any]:
         return {}
 
     report = start

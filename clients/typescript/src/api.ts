@@ -191,7 +191,7 @@ export interface paths {
         put?: never;
         /**
          * Remove the data, metadata and labels of all events that have all the labels
-         * @description The streams are changed one at a time. After `outcome_unknown`, repeat the request. With a users file, this needs `read` on all streams, and `delete` on those found.
+         * @description The streams are changed one at a time. After `outcome_unknown`, repeat the request. With a users file, this needs `read` on all streams and `delete` on those found, or both in a namespace.
          */
         post: operations["eraseByLabel"];
         delete?: never;
@@ -698,6 +698,8 @@ export interface components {
              * @description The number of events.
              */
             events: number;
+            /** @description Those that it covers, if not all streams. */
+            namespaces?: string[];
             /** @description The caller may not read all streams, and the others were not searched. */
             restricted?: boolean;
             /** @description The number of events for each stream. */

@@ -20,6 +20,8 @@ export interface LabelErasure {
   timers: number;
   /** In a dry run: the user may not read all streams, so the erasure would throw `ErasureIncompleteError`. */
   restricted: boolean;
+  /** For a namespace's user, the namespaces that it covers. Absent if it covers the whole store. */
+  namespaces?: string[];
 }
 
 export async function eraseByLabel(transport: Transport, labels: string[], options: EraseByLabelOptions) {
@@ -39,6 +41,6 @@ export async function eraseByLabel(transport: Transport, labels: string[], optio
 }
 
 function erasureOf(erased: Schemas["ErasedByLabel"]): LabelErasure {
-  const { events, streams, timers = 0, restricted = false } = erased;
-  return { events, streams, timers, restricted };
+  const { events, streams, timers = 0, restricted = false, namespaces } = erased;
+  return { events, streams, timers, restricted, ...(namespaces && { namespaces }) };
 }

@@ -6,6 +6,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from allsource.storage.model.deletion.deletions import Deletion, DeletionState
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 LAST_BACKUP = "last-backup"
@@ -22,11 +23,17 @@ class BackupWait(NamedTuple):
 
     period_us: range
     """Only records with these timestamps can wait."""
+    ended_in: tuple[ErasureScope, ...] = ()
+    """The namespaces' users who have asked for this scavenge end the wait of their own streams."""
+
+    def has_ended_for(self, stream: str) -> bool:
+        """Whether no deletion of this stream waits."""
+        return any(scope.covers(stream) for scope in self.ended_in)
 
     def holds(self, command: Deletion, state: DeletionState) -> bool:
         """Whether a record within `period_us` waits. It does if a user, and not retention, has deleted or
         truncated a stream. Streams of snapshots never wait."""
-        if state.by_retention or is_snapshot_stream(command.stream):
+        if state.by_retention or is_snapshot_stream(command.stream) or self.has_ended_for(command.stream):
             return False
         return command.deletes_events
 

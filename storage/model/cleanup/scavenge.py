@@ -281,6 +281,8 @@ class Scavenge:
     def _command_ahead(self, piece: StreamSlice, wait: BackupWait) -> Deletion | None:
         """The command of the record at `piece`, if it can be cleared ahead of the cursor."""
         record = self._record_at(piece)
+        if record and wait.has_ended_for(record[0].stream):
+            return record[0]
         return record[0] if record and not (wait.holds(*record) or self._covers_waiting(*record)) else None
 
     def _covers_waiting(self, command: Deletion, state: DeletionState) -> bool:

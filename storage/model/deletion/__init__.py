@@ -6,6 +6,7 @@ Modules
     deleted_parts    what identifies a deleted append when it moves to another cluster
     erasure_archive  the erased versions that no longer fit into a deletion record
     erasure_receipt  the copies of erased data, and whether each is clear
+    erasure_scope    what the erasures and receipts of a namespace's user cover
     snapshots        which snapshots go with the events that they were taken of
     stored_errors    the errors in a group's streams, which go with their events
     retention        retention policies, their JSON form and their stream

@@ -31,6 +31,7 @@ UNSEEN = (
 )
 """The kinds of copies that no store can see."""
 UNSEEN_IN_POSTGRESQL = ("PostgreSQL's write-ahead log, its archives, standbys and dumps",)
+UNSEEN_IN_NAMESPACE = ("all streams outside the namespaces of this receipt",)
 
 
 class DataCopy(NamedTuple):
@@ -63,6 +64,8 @@ class ErasureReceipt(NamedTuple):
     copies: tuple[DataCopy, ...]
     unseen: tuple[str, ...]
     """The kinds of copies that the store cannot see."""
+    namespaces: tuple[str, ...] = ()
+    """For a namespace's user, those that it covers. Empty if it covers the whole store."""
 
     @property
     def is_complete(self) -> bool:
@@ -136,6 +139,11 @@ def with_erased_timers(kind: str, name: str, total: int, which: str) -> DataCopy
     )
 
 
+def namespaces_text(names: tuple[str, ...]) -> str:
+    """These namespaces in a sentence."""
+    return f"the namespace{'s' * (len(names) > 1)} {', '.join(names)}"
+
+
 def receipt_json(receipt: ErasureReceipt) -> dict[str, Any]:
     """The receipt as the HTTP API and the commands show it."""
     until_us = ReceiptId.parse(receipt.receipt_id).until_us
@@ -145,4 +153,5 @@ def receipt_json(receipt: ErasureReceipt) -> dict[str, Any]:
         "complete": receipt.is_complete,
         "copies": [{**copy._asdict(), "clear": copy.is_clear} for copy in receipt.copies],
         "unseen": list(receipt.unseen),
+        **({"namespaces": list(receipt.namespaces)} if receipt.namespaces else {}),
     }

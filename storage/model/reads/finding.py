@@ -18,6 +18,7 @@ from collections.abc import Iterable, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple, Never
 
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.labels import Labels, Match
@@ -89,7 +90,7 @@ class FoundPage(NamedTuple):
 
     `last_number` is the newest committed position or tag number. `next_from` is 0 at the end. Otherwise no
     event of a later page precedes the time `next_us` in reading order. `is_restricted` says that the
-    request had a scope.
+    request had a scope. `erasable` is what an erasure by label covers, if not the whole store.
     """
 
     partition: Natural
@@ -100,6 +101,7 @@ class FoundPage(NamedTuple):
     slices: Slices
     labels: SliceLabels
     is_restricted: bool
+    erasable: ErasureScope | None = None
 
     def events(self) -> list[Event]:
         """The events of its slices in reading order."""
@@ -120,6 +122,7 @@ class Found(NamedTuple):
     is_restricted: bool = False
     history: int | None = None
     """For a read of a tag, the id of the log's history, which a restore changes."""
+    erasable: ErasureScope | None = None
 
     @classmethod
     def of(cls, search: Search, page: FoundPage | TagPage, events: list[Event]) -> Found:
@@ -127,7 +130,9 @@ class Found(NamedTuple):
         wanted = matching_events(search, events)
         if isinstance(page, TagPage):
             return cls(wanted, page.last_number, page.next_from, history=page.history)
-        return cls(wanted, page.last_number, page.next_from, page.next_us, page.is_restricted)
+        return cls(
+            wanted, page.last_number, page.next_from, page.next_us, page.is_restricted, None, page.erasable
+        )
 
 
 def matching_events(search: Search, events: list[Event]) -> list[Event]:
@@ -206,6 +211,8 @@ class MergedFind:
     ) -> None:
         self.is_restricted = False
         """Whether the user's grants have excluded streams from the search."""
+        self.erasable: set[ErasureScope | None] = set()
+        """That of each page. They differ if the grants have changed during the search."""
         self._remaining = first.limit
         self._page = page
         self._sign = 1 if first.forward else -1
@@ -241,6 +248,7 @@ class MergedFind:
         """Add the result of one of the `questions`."""
         partition = read.partition
         self.is_restricted |= found.is_restricted
+        self.erasable.add(found.erasable)
         for event in found.events:
             key = self._key(event.timestamp_us, partition, self._number_of(event))
             if self._start is None or key >= self._start:

@@ -229,9 +229,9 @@ async def test_a_failed_node_is_reported_while_the_others_still_work(three, monk
     await three.take_down_n3()
     is_reported, serve, loop = asyncio.Event(), Scavenger._serve, asyncio.get_running_loop()
 
-    async def held_serve(self, request):
+    async def held_serve(self, *arguments):
         await is_reported.wait()
-        return await serve(self, request)
+        return await serve(self, *arguments)
 
     def note(text):
         if text.startswith("n3"):
@@ -250,7 +250,7 @@ async def test_a_poll_of_another_node_does_not_end_the_wait_while_a_node_is_down
     await three.take_down_n3()
     start = ErasureReceipts._start_scavenge
 
-    async def unnoticed(self, nodes):
+    async def unnoticed(self, *_):
         """Only the node that starts a scavenge knows of it, until the others have prepared theirs."""
         monkeypatch.setattr(ErasureReceipts, "_start_scavenge", start)
 

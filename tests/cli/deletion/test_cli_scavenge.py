@@ -242,17 +242,17 @@ async def test_retention_may_take_as_long_as_the_node_responds(nodes, monkeypatc
         monkeypatch.setattr(command, name, 0.01)
     probes, request, report, applied = [], Scavenger.request, ScavengeControl.report, asyncio.Event()
 
-    async def slowly(self, covers):
+    async def slowly(self, *arguments):
         await applied.wait()
-        return await request(self, covers)
+        return await request(self, *arguments)
 
-    async def probed(self):
+    async def probed(self, *arguments):
         probes.append(1)
         if len(probes) > 5:
             if not responds:
                 raise NoOwner("no report")
             applied.set()
-        return await report(self)
+        return await report(self, *arguments)
 
     monkeypatch.setattr(Scavenger, "request", slowly)
     monkeypatch.setattr(ScavengeControl, "report", probed)

@@ -1,0 +1,309 @@
+"""The erasures and receipts of teams that share a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sqlite3
+from contextlib import asynccontextmanager, closing, suppress
+from datetime import timedelta
+from unittest.mock import AsyncMock
+
+import aiohttp
+import pytest
+import structlog
+
+from allsource import Client, NewEvent, SqliteTable, Timer
+from allsource.cli.app import run
+from allsource.cli.control.cluster import write_config
+from allsource.cli.deletion import receipt as command
+from allsource.client import AccessDenied, ErasureIncomplete
+from allsource.config.load import load_settings
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
+from allsource.storage.model.queries import find_read
+from allsource.storage.model.reads.finding import Found
+from allsource.storage.repository import open_repository
+from allsource.storage.subscriptions import searches
+from tests.client.consuming.members import running
+from tests.node.users import listed, token_of, write_users
+from tests.support.nodes import Nodes
+from tests.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.long
+
+SHOPS, CRMS = "q8Zr1Lw5Xc7Vb3Nm", "k4Hd9Ty2Ue6Pa0Sg"
+"""The data of each team."""
+LABELS = ["customer:7"]
+ALL = ["read", "append", "consume", "delete"]
+SHOP, CRM = ({"roles": ALL, "namespace": name} for name in ("shop", "crm"))
+USERS = {
+    "shop": [SHOP],
+    "crm": [CRM],
+    "curious": [SHOP, {"roles": ["read"]}],
+    "blind": [{"roles": ["delete"], "namespace": "shop"}, {"roles": ["read"], "namespace": "crm"}],
+    "reports": [{"roles": ["consume"], "groups": ["crm-reports"]}, {"roles": ["read"]}],
+}
+
+
+class Teams(Nodes):
+    """A cluster with the namespaces `shop` and `crm`."""
+
+    def __init__(self, directory, capsys, size, users):
+        namespaces = [{"namespace": name, "prefixes": [f"{name}-"]} for name in ("shop", "crm")]
+        entries = [listed(name, []) | {"grants": grants} for name, grants in users.items()]
+        file = write_users(directory / "users.yaml", *namespaces, *entries)
+        self.config = write_config(
+            directory,
+            [f"n{n + 1}" for n in range(size)],
+            auth={"users_file": str(file), "anonymous": "allow"},
+            cluster_name="teams",
+            secret="a cluster secret",
+            client_secret="a client secret",
+            partitions=2,
+            suspicion_timeout="3s",
+        )
+        super().__init__(load_settings(self.config))
+        self.directory, self._capsys, node = directory, capsys, self.settings.node("n1")
+        self.address, self.url = f"{node.host}:{node.port}", f"http://{node.host}:{node.http_port}"
+
+    def client_of(self, user):
+        return Client(self.address, secret=token_of(user).text, timeout_s=DEADLINE_S)
+
+    async def run(self, user, *words):
+        """The exit status and the output of a command. A team has only its token and an address."""
+        target = ["--config", self.config]
+        if user != "operator":
+            (token := self.directory / f"{user}.token").touch(0o600)
+            token.write_text(token_of(user).text)
+            target = ["--node", self.address, "--secret-file", token]
+        self._capsys.readouterr()
+        status = await asyncio.to_thread(run, [*map(str, (*words, *target, "--timeout", DEADLINE_S))])
+        output = self._capsys.readouterr()
+        assert output.out, output.err
+        return status, output.out
+
+    async def receipt(self, user, *words):
+        status, output = await self.run(user, *(words or ["receipt"]), "--json")
+        receipt = json.loads(output).get("receipt") or json.loads(output)
+        assert (status == 0) == receipt["complete"]
+        return receipt
+
+    async def erase(self, user):
+        return await self.receipt(user, "erase", "--label", *LABELS, "--yes", "--wait")
+
+    def hold(self, data):
+        """Whether the nodes' files have it."""
+        for path in [path for path in self.directory.glob("n*/**/*") if path.is_file()]:
+            with suppress(FileNotFoundError):
+                if data.encode() in path.read_bytes():
+                    return True
+        return False
+
+
+@pytest.fixture
+def opened(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("allsource.cli.loop._until_signal", lambda main, received: main)  # in a thread
+    monkeypatch.setattr(command, "POLL_S", 0.05)
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+
+    @asynccontextmanager
+    async def opened(size=1, **users):
+        teams = Teams(tmp_path, capsys, size, USERS | users)
+        try:
+            await teams.start()
+            await teams.settled()
+            async with teams.client() as client:
+                for stream, data in (("shop-1", SHOPS), ("{shop-7}/cart", SHOPS), ("crm-1", CRMS)):
+                    await client.append(stream, NewEvent.json("T", data), labels=LABELS, timers=timer(data))
+            yield teams
+        finally:
+            await teams.stop()
+
+    return opened
+
+
+@pytest.fixture
+async def teams(opened):
+    async with opened() as teams:
+        yield teams
+
+
+def timer(data):
+    return [Timer("due", timedelta(days=1), NewEvent.json("Due", data))]
+
+
+def remaining(receipt):
+    return [(copy["kind"], copy["name"]) for copy in receipt["copies"] if not copy["clear"]]
+
+
+@pytest.mark.parametrize("user", ["shop", "curious"])
+async def test_an_erasure_by_label_covers_the_namespace_and_nothing_else(teams, user):
+    async with teams.client_of(user) as shop, teams.client_of("crm") as crm:
+        planned = await shop.erase_by_label(LABELS, dry_run=True)
+        assert planned == searches.LabelErasure({"shop-1": 1, "{shop-7}/cart": 1}, False, 2, ("shop",))
+        assert await shop.erase_by_label(LABELS) == planned
+        assert await shop.timers("shop-1") == []
+        assert [event.json() async for event in crm.find(labels=LABELS)] == [CRMS]
+        assert len(await crm.timers("crm-1")) == 1
+
+
+async def test_it_fails_in_a_namespace_that_the_user_may_not_read(teams):
+    async with teams.client_of("blind") as blind:
+        with pytest.raises(ErasureIncomplete):
+            await blind.erase_by_label(["unused"])
+        with pytest.raises(AccessDenied):
+            await blind.erase_by_label(LABELS)
+
+
+async def test_it_covers_each_of_several_namespaces(opened):
+    async with opened(both=[SHOP, CRM]) as teams:
+        async with open_repository(f"allsource://{teams.address}?secret={token_of('both').text}") as both:
+            erased = await both.erase_by_label(LABELS)
+        assert (erased.events, erased.namespaces) == (3, ("crm", "shop"))
+        assert (await teams.receipt("both"))["namespaces"] == ["crm", "shop"]
+
+
+async def test_it_is_incomplete_if_the_grants_change_during_its_search():
+    async def fetch(read):
+        scope = ErasureScope(("shop",), (), ("shop-",)) if read.partition else None
+        return Found([], 0, 0, is_restricted=True, erasable=scope)
+
+    async def no_timers():
+        for each in ():
+            yield each
+
+    with pytest.raises(ErasureIncomplete):
+        await searches.erase_by_label(
+            find_read(LABELS),
+            2,
+            fetch,
+            no_timers(),
+            AsyncMock(),
+            set_with=AsyncMock(),
+            dry_run=False,
+            append=None,
+        )
+
+
+async def test_http_names_the_namespaces_also_in_a_retry(teams):
+    headers = {
+        "Authorization": f"Bearer {token_of('shop').text}",
+        "Idempotency-Key": "erase-customer-7-once",
+    }
+    for events in (2, 0):
+        async with aiohttp.ClientSession(teams.url, headers=headers) as http:
+            async with http.post("/v1/erasures", json={"labels": LABELS}) as response:
+                result = await response.json()
+            assert (result.get("events"), result.get("namespaces")) == (events, ["shop"]), result
+            async with http.get("/v1/erasures/receipt") as response:
+                assert (await response.json())["namespaces"] == ["shop"]
+        if events:  # the node forgets its response
+            await teams.stop()
+            await teams.start()
+            await teams.settled()
+
+
+async def test_a_team_confirms_its_erasure_on_all_nodes_also_after_a_restart(opened):
+    async with opened(3) as teams:
+        receipt = await teams.erase("shop")
+        assert (receipt["complete"], receipt["namespaces"]) == (True, ["shop"])
+        assert (teams.hold(SHOPS), teams.hold(CRMS)) == (False, True)
+        await teams.stop("n2")
+        await teams.start("n2")
+        await teams.settled()
+        async with teams.client_of("shop") as shop:
+            assert (await shop.erasure_receipt(receipt["id"])).is_complete
+        assert "in the namespace shop" in (await teams.run("shop", "receipt", receipt["id"]))[1]
+
+
+async def test_a_team_erases_by_tag_and_by_prefix(teams):
+    for selection in (("--tag", "shop-7"), ("--prefix", "shop-")):
+        assert (await teams.receipt("shop", "erase", *selection, "--yes", "--wait"))["complete"]
+    assert (teams.hold(SHOPS), teams.hold(CRMS)) == (False, True)
+
+
+async def test_a_teams_receipt_leaves_the_deletions_of_others_for_the_next_backup(teams, tmp_path):
+    for _ in range(2):  # the first backup in a destination does not count
+        assert (await teams.run("operator", "backup", tmp_path / "backups"))[0] == 0
+    async with teams.client() as client:
+        for number in range(8):  # they precede those of `shop` in both partitions
+            await client.append(f"crm-{number}", NewEvent.json("T", CRMS))
+            await client.delete(f"crm-{number}")
+        await client.delete("shop-1")
+    receipt = await teams.erase("shop")
+    assert receipt["complete"]
+    assert (teams.hold(SHOPS), teams.hold(CRMS)) == (False, True)
+    for other in (teams.client(), teams.client_of("crm")):
+        async with other as client:
+            assert not (await client.erasure_receipt(receipt["id"])).is_complete
+    assert (await teams.receipt("operator"))["complete"]
+    assert not teams.hold(CRMS)
+
+
+async def test_a_checkpoint_is_clear_only_for_the_team_whose_scavenge_precedes_it(teams):
+    receipt = await teams.erase("shop")
+    assert (await teams.run("operator", "checkpoint", "after"))[0] == 0
+    assert (await teams.receipt("shop", "receipt", receipt["id"]))["complete"]
+    assert [kind for kind, _ in remaining(await teams.receipt("crm"))] == ["checkpoint"]
+
+
+async def test_a_pending_timer_keeps_only_its_own_teams_receipt_incomplete(teams):
+    async with teams.client_of("crm") as crm:
+        await crm.erase("crm-1", [1])
+    assert (await teams.erase("shop"))["complete"]
+    assert "'due' of stream 'crm-1'" in (await teams.receipt("crm"))["copies"][0]["problem"]
+    assert remaining(await teams.receipt("operator")) == [("replicas", "n1")]
+
+
+async def test_a_team_that_deletes_and_asks_in_a_loop_does_not_hold_up_anothers_receipt(teams):
+    async def loop(crm):
+        while True:
+            await crm.append("crm-2", NewEvent.json("T", 0))
+            await crm.delete("crm-2")
+            await crm.erasure_receipt(scavenge=True)
+            has_asked.set()
+
+    has_asked = asyncio.Event()
+    async with teams.client_of("crm") as crm, asyncio.TaskGroup() as tasks:
+        looping = tasks.create_task(loop(crm))
+        await has_asked.wait()
+        assert (await asyncio.wait_for(teams.erase("shop"), DEADLINE_S))["complete"]
+        looping.cancel()
+
+
+async def handle(event, _):
+    pass
+
+
+async def catch_up(teams, user, group, **selection):
+    """Run a read model until it has nothing left, and leave it stopped."""
+    with closing(sqlite3.connect(":memory:")) as database:
+        async with teams.client() if user == "operator" else teams.client_of(user) as client:
+            model = client.read_model(group, table=SqliteTable(database), notices=True, **selection)(handle)
+            async with running(model):
+                await client.group(group).caught_up(timeout_s=DEADLINE_S)
+
+
+async def test_only_the_read_models_that_can_have_read_the_namespace_count(teams):
+    await catch_up(teams, "crm", "crm-contacts", prefix="crm-")
+    await catch_up(teams, "reports", "crm-reports")
+    await catch_up(teams, "operator", "warehouse")
+    await catch_up(teams, "shop", "shop-orders", prefix="shop-")
+    assert len(remaining(await teams.erase("crm"))) == 3
+    assert (await teams.receipt("shop"))["complete"], "all notices are about the other team"
+    receipt = await teams.erase("shop")
+    names = [copy["name"] for copy in receipt["copies"]]
+    assert names == ["n1", "(of another namespace)", "shop-orders", "warehouse"]
+    assert len(remaining(receipt)) == 3
+    assert "crm" not in json.dumps(receipt)
+    assert len(remaining(await teams.receipt("operator"))) == 4
+
+
+async def test_a_user_with_all_grants_does_not_make_another_teams_groups_count(opened):
+    async with opened(root=[{"roles": ALL}]) as teams:
+        await catch_up(teams, "crm", "crm-contacts", prefix="crm-")
+        async with teams.client_of("crm") as crm:
+            await crm.group("crm-contacts").reset_filter()
+            with closing(sqlite3.connect(":memory:")) as database, pytest.raises(AccessDenied):
+                await crm.read_model("crm-all", table=SqliteTable(database), notices=True)(handle).run()
+        assert [copy["name"] for copy in (await teams.erase("shop"))["copies"]] == ["n1"]
