@@ -45,7 +45,7 @@ from allsource.cluster.membership.domains import FailureDomains
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, DiskFull
-from allsource.storage.model.log import PartitionState
+from allsource.storage.model.log import PartitionState, PartitionWrite
 from allsource.storage.model.structs import NativeStruct
 
 DISK_FULL_RETRY_US = 250_000
@@ -146,6 +146,8 @@ class Replica:
         """What the heartbeats report about this node's users."""
         self.namespaces = b""
         """What the next heartbeats report about the namespaces."""
+        self.on_written: Callable[[Sequence[PartitionWrite]], None] | None = None
+        """An observer of the writes to the logs."""
         self.serves_http = False
         """What the heartbeats report about this node's HTTP clients."""
         self.backup_us = 0
@@ -352,6 +354,8 @@ class Replica:
         while ready.writes:
             try:
                 self._storage.write(ready.writes)
+                if self.on_written is not None:
+                    self.on_written(ready.writes)
                 return True
             except DiskFull as full:
                 self._unwritten = _Unwritten(ready, self._clock() + DISK_FULL_RETRY_US)

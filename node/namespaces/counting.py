@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 from structlog.typing import FilteringBoundLogger
 
@@ -17,6 +17,7 @@ from allsource.node.requests.background import Background
 from allsource.storage.interface import Storage
 from allsource.storage.model.cleanup.namespace_sizes import PartitionSizes
 from allsource.storage.model.errors import Corrupt, Unavailable
+from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.stream_names.namespaces import Namespaces
 
 SLICE_US = 2_000
@@ -54,6 +55,7 @@ class Counting:
 
     def start_round(self) -> None:
         """Have everything counted that is committed now."""
+        self._replica.on_written = self._on_written if self._namespaces() else None
         if not self._namespaces():
             self.counts.clear()
             return
@@ -75,6 +77,11 @@ class Counting:
             if not self._step(partition, count):
                 return
             yield
+
+    def _on_written(self, writes: Sequence[PartitionWrite]) -> None:
+        for write in writes:
+            if write.entries and (count := self.counts.get(write.partition)) is not None:
+                count.written.add(write.entries)
 
     async def _work(self) -> None:
         began_us = self._steady_us()

@@ -14,7 +14,7 @@ count is ignored, and everything is counted again.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import suppress
 from copy import replace
 from hashlib import blake2b
@@ -39,6 +39,9 @@ from allsource.storage.model.timer_state.timer_records import COUNT_MARK, pendin
 SAVE_AFTER_BYTES = 4 << 20
 """The count is saved once its loss would repeat the reading of this much of the log."""
 _PAGE_BYTES = 64 << 10
+_WRITTEN_BYTES = 16 << 20
+"""For all partitions together."""
+_TAKEN_MAX = 64
 _SLICES_AT_ONCE = 256
 _PARTS_MAX = 20_000
 """How many parts a removal collects before it reads them. Many streams can share an entry."""
@@ -94,6 +97,35 @@ class _Removed(NamedTuple):
     """The tally at that time. Filling counts later entries by the newer state."""
 
 
+class Written:
+    """The newest entries of a log, so that following need not read and decode them again."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._entries: deque[Entry] = deque()
+        self._room = self._bytes_max = bytes_max
+
+    def add(self, entries: Sequence[Entry]) -> None:
+        """Note a write, which replaces all entries from its first one on."""
+        if self._entries and entries[0].first_index <= self._entries[-1].index:
+            self._entries.clear()
+            self._room = self._bytes_max
+        for entry in entries:
+            if (size := len(entry.record)) <= self._room:
+                self._entries.append(entry)
+                self._room -= size
+
+    def take(self, after: int, last: int) -> list[Entry]:
+        """A page of the consecutive entries after an index, up to the committed index `last`."""
+        entries, taken = self._entries, list[Entry]()
+        while entries and entries[0].index <= min(last, after + 1) and len(taken) < _TAKEN_MAX:
+            entry = entries.popleft()
+            self._room += len(entry.record)
+            if entry.index > after:
+                taken.append(entry)
+                after += 1
+        return taken
+
+
 class PartitionSizes:
     """The count for the replica with this `number`, whose log is committed up to `bound`. It continues from
     the saved one if it `may_load`. After an exception from `step`, it cannot be used."""
@@ -120,6 +152,8 @@ class PartitionSizes:
         """The index up to which the log may be scavenged."""
         self.save_at = 0
         """The caller sets it to the `saved` that it waits for."""
+        self.written = Written(_WRITTEN_BYTES // store.partition_count)
+        """The caller adds all further writes to it, or none."""
         self._store, self._partition, self._number = store, partition, number
         self._read = pace.read
         self._key = f"namespace-sizes/{partition}"
@@ -215,14 +249,16 @@ class PartitionSizes:
 
     # -- reading the log
 
-    def _page(self, after: int, last: int) -> Generator[None, None, list[Entry]]:
-        entries = yield from self._read(self._store.entries, self._partition, after + 1, last, _PAGE_BYTES)
+    def _page(self, after: int, last: int, known: list[Entry]) -> Generator[None, None, list[Entry]]:
+        entries = known or (
+            yield from self._read(self._store.entries, self._partition, after + 1, last, _PAGE_BYTES)
+        )
         self._unsaved_bytes += sum([len(entry.record) for entry in entries])
         return entries
 
     def _follow(self) -> Iterator[None]:
         bound = self.bound
-        entries = yield from self._page(self.index, bound)
+        entries = yield from self._page(self.index, bound, self.written.take(self.index, bound))
         last = min(bound, entries[-1].index)  # a gap can end later
         for entry in entries:
             is_new = entry.index > self._opened_at
@@ -313,7 +349,7 @@ class PartitionSizes:
         """Count a page for the tallies that have come least far. They join the others on the way."""
         after = min(tally.filled for tally in self._unfilled)
         ends = [each.filled if each.filled > after else each.declared for each in self._unfilled]
-        entries = yield from self._page(after, min(ends))
+        entries = yield from self._page(after, min(ends), [])
         view = DeletionView(self._store, self._partition, self.index)
         for entry in entries:
             for located in entry.located_parts():

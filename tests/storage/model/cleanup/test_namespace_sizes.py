@@ -10,6 +10,7 @@ from allsource.storage.model.cleanup.namespace_sizes import PartitionSizes, key_
 from allsource.storage.model.cleanup.scavenge import Scavenge
 from allsource.storage.model.deletion.deletions import deletion, erasure, truncation
 from allsource.storage.model.errors import DiskFull
+from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.packing import pack
 from allsource.storage.model.stream_names.namespaces import Namespace, Namespaces
 from allsource.storage.reading.log_view import LogView
@@ -70,11 +71,15 @@ def check(count, writer, namespace):
 def test_the_count_is_exact_after_any_interleaving(kind, streams, seed, monkeypatch):
     monkeypatch.setattr("allsource.storage.model.cleanup.namespace_sizes._PAGE_BYTES", 3000)
     monkeypatch.setattr("allsource.storage.model.cleanup.namespace_sizes._PARTS_MAX", 3)
+    monkeypatch.setattr("allsource.storage.model.cleanup.namespace_sizes._WRITTEN_BYTES", 4000 * PARTITIONS)
     writer = kind(MemoryStorage(partition_count=PARTITIONS), seed)
     every = [Namespace(name, (name.partition("{")[0],)) for name in streams[:1] + streams[-2:]]
     count, random = opened(writer, every[0]), writer.random
     for _ in range(200):
+        last = writer.last
         writer.act()
+        if seed % 2 and writer.last > last:
+            count.written.add(writer.storage.entries(P, last + 1, writer.last, 1 << 30))
         count.bound, roll = random.randint(count.bound, writer.last), random.random()
         for _ in range(random.choice((0, 0, 1, 5))):
             count.step()
@@ -125,6 +130,18 @@ def test_older_events_are_provisional_until_they_are_counted_once(writer):
     restarted = opened(writer, A._replace(name="renamed", quota_bytes=5))
     assert entries_read(writer, lambda: finish(restarted, writer)) == 0
     assert size_of(restarted, A) == size_of(count, A)
+
+
+def test_new_entries_are_not_read_again_and_replaced_ones_do_not_count(writer):
+    finish(count := opened(writer, A), writer)
+    end = writer.storage.load(P)
+    for events in (50, 1):
+        writer.storage.write([PartitionWrite(P, end.hard, end.last_index + 1)])
+        for _ in range(2):
+            writer.write(writer.request(IN_A, events))
+            count.written.add(writer.storage.entries_at(P, [writer.last]))
+    assert entries_read(writer, lambda: finish(count, writer)) == 0
+    check(count, writer, A)
 
 
 def test_a_namespace_without_streams_needs_no_scan(writer):
