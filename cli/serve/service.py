@@ -179,6 +179,8 @@ class DatabaseService:
                 future.cancel()
 
     def _validated_partition(self, request: Any, user: str) -> int:
+        if isinstance(request, ReadReceipt) and self._accounts.erases_within_namespaces(user):
+            raise NeedsNodes("a database has receipts only for all its streams; ask an operator for one")
         if isinstance(request, DescribeCluster | ReadAllTimers | ReadReceipt):
             return -1
         if isinstance(request, ReadStream) and request.stream == AUDIT_STREAM:

@@ -67,6 +67,11 @@ class Accounts:
         user = self._user_of(name)
         return user is not None and user.rights.read_streams.covers_all("")
 
+    def erases_within_namespaces(self, name: str) -> bool:
+        """Whether the user's receipts may cover only its namespaces."""
+        user = self._user_of(name)
+        return user is not None and user.erasure_scope is not None
+
     # -- connections
 
     def connected(self, connection: Hashable, name: str) -> Overloaded | None:

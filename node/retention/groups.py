@@ -56,12 +56,12 @@ async def _followed(submit: SubmitSystem, stream: str) -> Followed | None:
 
 
 def default_prefixes(users: Users, group: str) -> tuple[str, ...]:
-    """The streams that a group without a filter can follow: all, unless it belongs to a namespace. A user
-    who may consume every group is an operator, whose grants say nothing about this one."""
-    if (namespace := users.namespaces.owning(group)) is None:
+    """The streams that a group without a filter can follow: all, unless it belongs to a namespace, or only
+    the users of namespaces run it. A user who may consume every group is an operator, whose grants say
+    nothing about this one."""
+    namespace = users.namespaces.owning(group)
+    members = [u for u in users if u.rights.consume.covers(group) and not u.rights.consume.covers_all()]
+    if namespace is None and not (members and all(user.is_in_namespace for user in members)):
         return ("",)
-    prefixes = set(namespace.stream_prefixes)
-    for user in users:
-        if user.rights.consume.covers(group) and not user.rights.consume.covers_all():
-            prefixes.update(user.rights.read_streams.beginnings)
-    return tuple(sorted(prefixes))
+    readable = {prefix for user in members for prefix in user.rights.read_streams.beginnings}
+    return tuple(sorted(readable.union(namespace.stream_prefixes if namespace else ())))

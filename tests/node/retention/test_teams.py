@@ -37,7 +37,7 @@ def node(tmp_path):
     users = write_users(
         tmp_path / "users.yaml",
         *({"namespace": name, "prefixes": [f"{name}-"]} for name in ("shop", "tele", "crm")),
-        member("shop", "shop"),
+        member("shop", "shop", grant("consume", groups="billing")),
         member("tele", "tele"),
         member("crm", "crm", grant("read", streams="tele-*")),
         listed("operator", [grant(*ROLES)]),
@@ -85,6 +85,7 @@ async def test_a_group_holds_only_what_its_filter_or_its_namespace_allows(node):
             ("shop", "shop-reset", ["shop-"], {"shop-"}),
             ("shop", "shop-never-ran", [None], {"shop-"}),
             ("shop", "shop-reset-filter", ["shop-", None], {"shop-"}),
+            ("shop", "billing", ["shop-", None], {"shop-"}),
             ("crm", "crm-granted", ["tele-"], {"tele-"}),
             ("crm", "crm-never-ran", [None], {"tele-"}),
             ("", "shop-of-operator", ["tele-"], {"tele-"}),
@@ -101,6 +102,19 @@ async def test_a_group_holds_only_what_its_filter_or_its_namespace_allows(node):
                     await client.move_marks(0, marks)  # a claim of all streams
                     assert await held() == expected, group
                 await client.append(groups.stream_of_group(group), NewEvent.json(groups.DELETED))
+
+
+async def test_a_team_gets_the_receipt_of_its_namespace_or_none(servers, tmp_path):
+    users = write_users(
+        tmp_path / "users", {"namespace": "shop", "prefixes": ["shop-"]}, member("shop", "shop")
+    )
+    with servers.in_thread(users_file=users, partitions=1) as server:
+        async with (
+            aiohttp.ClientSession(headers={"Authorization": f"Bearer {token_of('shop').text}"}) as session,
+            session.get(f"{server.http}/v1/erasures/receipt") as response,
+        ):
+            body = await response.json()
+    assert (body.get("namespaces") or body["error"]) == (["shop"] if servers.are_nodes else "needs_nodes")
 
 
 async def test_a_namespace_cannot_store_a_hold_on_streams_that_it_may_not_read(node):
