@@ -482,9 +482,9 @@ def is_loopback(host: str) -> bool:
 
 def written_size(value: int) -> str:
     """`16MiB` for 16777216: the largest unit that divides the number of bytes."""
-    for unit, factor in (("TiB", TIB), ("GiB", GIB), ("MiB", MIB), ("KiB", KIB)):
-        if value >= factor and value % factor == 0:
-            return f"{value // factor}{unit}"
+    for unit in ("TiB", "TB", "GiB", "GB", "MiB", "MB", "KiB"):
+        if value >= _SIZES[unit] and value % _SIZES[unit] == 0:
+            return f"{value // _SIZES[unit]}{unit}"
     return f"{value}B"
 
 

@@ -24,7 +24,7 @@ from allsource.cluster.protocol.user_proof import SECRET_BYTES, TOKENS_MAX, Acce
 from allsource.config.document import ConfigFault, Fault
 from allsource.config.file_permissions import exposure
 from allsource.config.server import is_server_file
-from allsource.node.admission.grants import ROLES
+from allsource.node.admission.grants import NAMES_OF, ROLES
 from allsource.node.admission.users import LIMIT_KINDS, NO_LIMITS, User
 
 _PATTERN = "A name, or a prefix followed by '*'; repeatable."
@@ -107,13 +107,25 @@ def add(file: Path, name: str, certificate: bool, **options: Any) -> int:
 @click.argument("name")
 @_grant_options
 def grant(file: Path, name: str, **options: Any) -> int:
-    """Give a user more roles. The options mean the same as for `add`."""
+    """Give a user more roles.
+
+    The options mean the same as for `add`. If the user is restricted, or there are namespaces, say where
+    the roles apply; the pattern '*' matches all names.
+    """
     place = _existing(file)
 
     def granted(document: UsersDocument) -> UsersDocument:
         user = place.named(document, name)
         if not (grants := _selection(place, document, options).grants()):
             raise click.UsageError("say what to grant, with --role or --namespace")
+        is_restricted = bool(document.namespaces) or not all(each.is_unscoped for each in user.grants)
+        if is_restricted and any(
+            NAMES_OF[role] for each in grants if each.is_unscoped for role in each.roles
+        ):
+            raise click.UsageError(
+                f"{name} would get these roles on everything. Say where they apply,"
+                " with --namespace, --stream, --tag or --group ('*' matches all)"
+            )
         check_allowed(document.namespaces, User(name, grants=grants))
         return document.with_grants(user, (*user.grants, *grants))
 

@@ -89,6 +89,10 @@ def set_(file: Path, name: str, added: tuple[str, ...], removed: tuple[str, ...]
         if unknown := [prefix for prefix in removed if prefix not in old.prefixes]:
             raise click.UsageError(f"{name} has no prefix {unknown[0]!r}; it has {', '.join(old.prefixes)}")
         prefixes = tuple(each for each in dict.fromkeys((*old.prefixes, *added)) if each not in removed)
+        if not prefixes:
+            raise click.UsageError(
+                f"{name} needs a prefix; `allsource namespaces remove` removes a namespace"
+            )
         new = Namespace(name, prefixes, old.quota_bytes if quota is None else quota or None)
         check_allowed((*[each for each in document.namespaces if each != old], new))
         return document.with_changed_namespace(old, new)
@@ -122,6 +126,8 @@ def _describe(place: UsersFiles, namespace: Namespace) -> None:
     name, prefixes, quota = namespace
     limit = written_size(quota) if quota else "none"
     note(f"Namespace {name}: prefixes {', '.join(prefixes)}; quota {limit}")
+    if any("," in prefix for prefix in prefixes):
+        note("warning: a comma is part of its prefix. To give several prefixes, repeat the option")
     if all("/" in prefix for prefix in prefixes):
         note(
             f"warning: {name} can have no consumer groups, because a group's name cannot contain a slash."

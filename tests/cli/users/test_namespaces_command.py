@@ -92,6 +92,10 @@ EDITS = {
     "namespaces set bank --bytes 1MiB": ("bank, ", "bank, bytes: 1MiB, "),
     "namespaces set bank --add-prefix b- --remove-prefix bank-": ("[bank-]", "[b-]"),
     "namespaces remove bank": ("- {namespace: bank, prefixes: [bank-]}\n", ""),
+    "namespaces add cy --prefix c- --bytes 10GB": (
+        "# new\n",
+        "# new\n- namespace: cy\n  prefixes: [c-]\n  bytes: 10GB\n",
+    ),
     "namespaces add ann --prefix a-": ("# new\n", "# new\n- namespace: ann\n  prefixes: [a-]\n"),
 }
 
@@ -113,7 +117,7 @@ REFUSED = {
     "namespaces add more --prefix $x": "allowed",
     "namespaces add more --prefix x --bytes lots": "size",
     "namespaces set bank --add-prefix sh": "overlap",
-    "namespaces set bank --remove-prefix bank-": "1 to",
+    "namespaces set bank --remove-prefix bank-": "needs a prefix",
     "namespaces set bank --remove-prefix x": "no prefix",
     "namespaces set bank": "--bytes",
     "namespaces remove shop": "ann",
@@ -122,6 +126,8 @@ REFUSED = {
     "users add eve --namespace shop --stream a": "users grant",
     "users add eve --namespace shop --role admin": "whole cluster",
     "users grant ann": "--role",
+    "users grant ann --role delete": "on everything",
+    "users grant bob --role ops --role read": "on everything",
     "users grant ann --role read --stream a*b": "a*b",
     "users revoke ann": "--role",
     "users revoke ann --namespace bank": "no grant",
@@ -160,12 +166,14 @@ def test_a_revocation_leaves_the_rest_and_never_more(teams, given, revoked, left
 
 
 def test_a_revocation_warns_of_a_wider_grant(teams):
-    teams.do("users grant ann --role read")
+    teams.do("users grant ann --role read --stream *")
     assert "warning" in teams.do("users revoke ann --namespace shop")
-    assert in_words(teams.known()[0].grants) == "ops; read on everything"
+    assert in_words(teams.known()[0].grants) == "ops; read on streams *"
 
 
-@pytest.mark.parametrize("line", ["grant {} --role read", "revoke {} --role ops", "limit {} --inflight 2"])
+@pytest.mark.parametrize(
+    "line", ["grant {} --role read --stream a", "revoke {} --role ops", "limit {} --inflight 2"]
+)
 @pytest.mark.parametrize("name", "ab")
 def test_an_edit_never_reaches_another_user_through_an_alias(teams, line, name):
     teams.path.write_text(
