@@ -17,7 +17,6 @@ from allsource.node.namespaces.counting import Counting
 from allsource.node.namespaces.usage import ReplicaSizes, Report, Usage, totals
 from allsource.node.observe.prometheus import Sample
 from allsource.node.requests.write.namespace_quota import NamespaceQuotas
-from allsource.storage.model.cleanup.namespace_sizes import key_of
 from allsource.storage.model.stream_names.namespaces import (
     NO_NAMESPACES,
     QUOTA_WARNING_PERCENT,
@@ -50,9 +49,7 @@ class NamespaceUsage:
         self._current = namespaces
         self._steady_us = steady_us
         self._namespaces = NO_NAMESPACES
-        self._keys: list[bytes] = []
         self._usage: dict[Namespace, Usage] = {}
-        """In the order of `_keys`."""
         self._reports: dict[str, tuple[Report, int]] = {}
         """By peer, its last report and when it came."""
         self._round_at = 0
@@ -68,7 +65,7 @@ class NamespaceUsage:
         if namespaces is not self._namespaces and (namespaces or self._namespaces):
             known = {each.name: usage for each, usage in self._usage.items()}
             self._usage = {each: known.get(each.name) or Usage() for each in namespaces}
-            self._namespaces, self._keys = namespaces, list(map(key_of, namespaces))
+            self._namespaces = namespaces
         elif not namespaces or self._steady_us() < self._round_at:
             return
         now = self._steady_us()
@@ -76,7 +73,7 @@ class NamespaceUsage:
         own = self._report(now)
         self._replica.namespaces = msgspec.msgpack.encode(own)
         reports = [(report, now - at < RECENT_US) for report, at in self._reports.values()]
-        found = totals(self._keys, [(own, True), *reports], self._partitions)
+        found = totals(self._usage, [(own, True), *reports], self._partitions)
         for usage, total in zip(self._usage.values(), found, strict=True):
             usage.update(now, total)
         self._quotas.update({each: usage.total.size for each, usage in self._usage.items()})
@@ -84,13 +81,12 @@ class NamespaceUsage:
 
     def _report(self, now: int) -> Report:
         replicas = []
+        usage_of = {prefix: usage for each, usage in self._usage.items() for prefix in each.prefixes}
         for partition, count in self.counting.counts.items():
-            row, is_leader = (
-                ReplicaSizes(partition, count.index, [], []),
-                self._replica.is_leader(partition),
-            )
-            for at, (key, usage) in enumerate(zip(self._keys, self._usage.values(), strict=True)):
-                tally = count.tallies.get(key)
+            row = ReplicaSizes(partition, count.index, [], [])
+            is_leader = self._replica.is_leader(partition)
+            for at, (prefix, usage) in enumerate(usage_of.items()):
+                tally = count.tallies.get(prefix)
                 row.sizes.append(0 if tally is None else tally.size)
                 if tally is None or count.is_provisional(tally):
                     row.provisional.append(at)
@@ -101,7 +97,9 @@ class NamespaceUsage:
             replicas.append(row)
         for namespace, usage in self._usage.items():
             usage.rejections += self._quotas.rejections.pop(namespace.name, 0)
-        return Report(self._keys, replicas, [usage.traffic(now) for usage in self._usage.values()])
+        return Report(
+            list(usage_of), replicas, {each.name: usage.traffic(now) for each, usage in self._usage.items()}
+        )
 
     def views(self) -> tuple[NamespaceView, ...]:
         """The namespaces, for the status."""
@@ -132,7 +130,8 @@ class NamespaceUsage:
                 yield ClusterWarning(
                     kind="namespace",
                     message=f"the namespace {name} uses {percent} % of its quota{effect}",
-                    advice="Delete some of its events, or raise the quota with `allsource namespaces set`.",
+                    advice="Delete some of its events, or raise the quota with `allsource namespaces set`."
+                    " Retention frees nothing that a group needs while its handler waits for the quota.",
                 )
 
     def samples(self) -> Iterator[Sample]:

@@ -1,17 +1,19 @@
 """Combines the nodes' reports into each namespace's size and rates.
 
-A node reports every replica that it has. For each partition and namespace, one replica counts: that of a
+A node reports every replica that it has. For each partition and prefix, one replica counts: that of a
 node which has reported recently, then one whose count is final, then the one that has come furthest. So a
 failover or a move neither omits a partition nor counts it twice.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import msgspec
+
+from allsource.storage.model.stream_names.namespaces import Namespace
 
 RATE_US = 60_000_000
 GROWTH_US = 600_000_000
@@ -20,7 +22,7 @@ SAMPLE_US = 5_000_000
 
 
 class ReplicaSizes(msgspec.Struct, array_like=True, frozen=True):
-    """The sizes in one replica as of a log index, in the order of `Report.keys`."""
+    """The sizes in one replica as of a log index, in the order of `Report.prefixes`."""
 
     partition: int
     index: int
@@ -41,14 +43,15 @@ class Traffic(msgspec.Struct, array_like=True, frozen=True):
 class Report(msgspec.Struct, array_like=True, frozen=True):
     """`Heartbeat.namespaces`, decoded."""
 
-    keys: list[bytes]
-    """`namespace_sizes.key_of` each namespace. Nodes whose users files differ share only equal ones."""
+    prefixes: list[str]
+    """Those of all namespaces. Nodes whose users files differ use the ones that they share."""
     replicas: list[ReplicaSizes]
-    traffic: list[Traffic]
+    traffic: dict[str, Traffic]
+    """By the name of the namespace."""
 
     def __post_init__(self) -> None:
-        if {len(self.traffic), *[len(row.sizes) for row in self.replicas]} != {len(self.keys)}:
-            raise ValueError("a row does not match the namespaces")
+        if any(len(row.sizes) != len(self.prefixes) for row in self.replicas):
+            raise ValueError("a row does not match the prefixes")
 
 
 class Total(NamedTuple):
@@ -59,28 +62,25 @@ class Total(NamedTuple):
     traffic: Traffic
 
 
-def totals(keys: Iterable[bytes], reports: Iterable[tuple[Report, bool]], partitions: int) -> list[Total]:
-    """The total for each key. Each report comes with whether it is recent."""
-    columns = [
-        (report, is_recent, {key: at for at, key in enumerate(report.keys)})
-        for report, is_recent in reports
-    ]
-    result = []
-    for key in keys:
-        best: dict[int, tuple[bool, bool, int, int]] = {}
-        traffic = [Traffic()]
-        for report, is_recent, column in columns:
-            if (at := column.get(key)) is None:
-                continue
-            traffic += [report.traffic[at]] if is_recent else []
+def totals(
+    namespaces: Iterable[Namespace], reports: Sequence[tuple[Report, bool]], partitions: int
+) -> list[Total]:
+    """The total of each namespace. Each report comes with whether it is recent."""
+    best: defaultdict[str, dict[int, tuple[bool, bool, int, int]]] = defaultdict(dict)
+    for report, is_recent in reports:
+        for at, prefix in enumerate(report.prefixes):
+            ranks = best[prefix]
             for row in report.replicas:
                 rank = is_recent, at not in row.provisional, row.index, row.sizes[at]
-                best[row.partition] = max(rank, best.get(row.partition, rank))
-        is_final = len(best) == partitions and all(is_final for _, is_final, _, _ in best.values())
+                ranks[row.partition] = max(rank, ranks.get(row.partition, rank))
+    result = []
+    for name, prefixes, _ in namespaces:
+        chosen = [rank for prefix in prefixes for rank in best[prefix].values()]
+        finals = sum([is_final for _, is_final, _, _ in chosen])
+        traffic = [report.traffic.get(name, Traffic()) for report, is_recent in reports if is_recent]
         sums = map(sum, zip(*map(msgspec.structs.astuple, traffic), strict=True))
-        result.append(
-            Total(max(0, sum([size for *_, size in best.values()])), not is_final, Traffic(*sums))
-        )
+        size = max(0, sum([size for _, _, _, size in chosen]))
+        result.append(Total(size, finals < partitions * len(prefixes), Traffic(*sums)))
     return result
 
 

@@ -226,7 +226,7 @@ METRICS: Table = {
         "Those of the held events that are parked, or follow a parked event.", _GROUP
     ),
     "namespace_size_bytes": Gauge(
-        "A namespace's live events and pending timers, in the whole cluster.", _NAMESPACE
+        "A namespace's live events, timers and marks, in the whole cluster.", _NAMESPACE
     ),
     "namespace_quota_bytes": Gauge("The quota of a namespace that has one.", _NAMESPACE),
     "namespace_counting": Gauge("1 while a namespace's size is provisional.", _NAMESPACE),

@@ -51,6 +51,9 @@ class NamespaceQuotas:
 
     def _enlarged(self, append: Append, log: DecisionLog) -> Iterator[Namespace]:
         yield from filter(None, [self._namespaces.owning(part.stream) for part in append.parts])
+        for name, _, _ in append.marks:
+            if (namespace := self._namespaces.owning(name)) and log.mark(name) is None:
+                yield namespace
         for record in append.timers:
             timers = timers_in(record.content)
             if (namespace := self._namespaces.owning(timers.stream)) and adds_timers(timers, log):

@@ -1,8 +1,9 @@
-"""Counts the bytes of each namespace's live events and pending timers in one partition's committed log.
+"""Counts the bytes of each namespace's live events, timers and marks in a partition's committed log.
 
-The count is exact as of one log index. Three kinds of work advance it, in this order of priority:
+Each prefix has a tally of its own, so a namespace keeps its size when it gets another. The count is exact
+as of one log index. Three kinds of work advance it, in this order of priority:
 
-1. **Following** reads the new entries. It adds their events, and replaces the size of each stream's timers.
+1. **Following** reads the new entries. It adds their events and new marks, and replaces streams' timers.
 2. A **removal** subtracts what the deletion records of one page have removed. It finds the events through
    the index, so it costs as much as was deleted, whatever the size of the log.
 3. **Filling** reads the entries from before a namespace was declared, once.
@@ -14,10 +15,9 @@ count is ignored, and everything is counted again.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from copy import replace
-from hashlib import blake2b
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -28,14 +28,16 @@ from allsource.storage.model.cleanup.retention_sizes import live_runs
 from allsource.storage.model.cleanup.scavenge import ScavengeStore, rewritten_as_of
 from allsource.storage.model.deletion.deletions import DeletionState, merged, record_in
 from allsource.storage.model.deletion.views import DeletionView
-from allsource.storage.model.entry import Entry, LocatedPart, with_deletions
+from allsource.storage.model.entry import Append, Entry, LocatedPart, with_deletions
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.log import StreamSlice
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.recovery.forced import RESTORED
 from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespace, Namespaces
-from allsource.storage.model.timer_state.timer_records import COUNT_MARK, pending_bytes
+from allsource.storage.model.timer_state.timer_records import COUNT_MARK, STREAM_MARKS, pending_bytes
 
+MARK_BYTES = 64
+"""What a mark counts besides its name. Groups' marks belong to no namespace."""
 SAVE_AFTER_BYTES = 4 << 20
 """The count is saved once its loss would repeat the reading of this much of the log."""
 _PAGE_BYTES = 64 << 10
@@ -51,13 +53,8 @@ class CountedLog(ScavengeStore, CacheStore, Protocol):
     """The part of `Storage` that a count uses."""
 
 
-def key_of(namespace: Namespace) -> bytes:
-    """Identifies what a namespace covers. Its name and its quota do not change its size."""
-    return blake2b(msgspec.msgpack.encode(sorted(namespace.prefixes)), digest_size=8).digest()
-
-
 class Tally(msgspec.Struct, array_like=True):
-    """One namespace's `size` in the entries up to `filled` and after `declared`."""
+    """One prefix's `size` in the entries up to `filled` and after `declared`."""
 
     declared: int
     filled: int = 0
@@ -82,7 +79,7 @@ class _Saved(msgspec.Struct, array_like=True):
     index: int
     replica: tuple[int, bytes | None, list[int]]
     """See `_identity`."""
-    tallies: dict[bytes, tuple[int, int, int]]
+    tallies: dict[str, tuple[int, int, int]]
 
 
 class _Removed(NamedTuple):
@@ -146,8 +143,8 @@ class PartitionSizes:
         """The caller sets them. `step` applies them."""
         self.index = bound
         """The log index as of which the sizes hold."""
-        self.tallies: dict[bytes, Tally] = {}
-        """By `key_of`."""
+        self.tallies: dict[str, Tally] = {}
+        """By prefix."""
         self.saved = 0
         """The index up to which the log may be scavenged."""
         self.save_at = 0
@@ -159,7 +156,8 @@ class PartitionSizes:
         self._key = f"namespace-sizes/{partition}"
         self._opened_at = bound
         self._declared: Namespaces | None = None
-        self._by_name: dict[str, Tally] = {}
+        self._by_prefix = NO_NAMESPACES
+        """One for each prefix, and named after it."""
         self._removals: deque[Iterator[None]] = deque()
         self._unfilled: list[Tally] = []
         self._unsaved_bytes = 0
@@ -225,27 +223,37 @@ class PartitionSizes:
     # -- the namespaces
 
     def _declare(self, namespaces: Namespaces) -> Iterator[None]:
-        by_name, tallies = {}, {}
-        for namespace in namespaces:
-            if (tally := self.tallies.get(key := key_of(namespace))) is None:
-                is_new = yield from self._lacks(namespace)
+        by_prefix, tallies = (
+            Namespaces(Namespace(p, (p,)) for each in namespaces for p in each.prefixes),
+            {},
+        )
+        for each in by_prefix:
+            if (tally := self.tallies.get(each.name)) is None:
+                is_new = yield from self._lacks(each)
                 tally = Tally(self.index, filled=self.index if is_new else 0)
-            by_name[namespace.name] = tallies[key] = tally
-        self._declared, self._by_name, self.tallies = namespaces, by_name, tallies
+            tallies[each.name] = tally
+        self._declared, self._by_prefix, self.tallies = namespaces, by_prefix, tallies
         self._unfilled = [tally for tally in tallies.values() if tally.filled < tally.declared]
 
     def _lacks(self, namespace: Namespace) -> Generator[None, None, bool]:
         """Whether the indexes show that the partition has nothing of a namespace."""
         store, partition = self._store, self._partition
+
+        def has_names(prefix: str) -> bool:
+            return bool(
+                store.streams(partition, prefix=prefix, limit=1)
+                or store.mark_names(partition, prefix, "", 1)
+            )
+
         for prefix in namespace.stream_prefixes:
-            if (yield from self._read(lambda each: store.streams(partition, prefix=each, limit=1), prefix)):
+            if (yield from self._read(has_names, prefix)):
                 return False
         timers = yield from self._read(lambda: store.mark(partition, COUNT_MARK, index_max=self.index))
         return timers is None or not timers.position
 
-    def _tally_of(self, stream: str) -> Tally | None:
-        namespace = (self._declared or NO_NAMESPACES).owning(stream)
-        return None if namespace is None else self._by_name[namespace.name]
+    def _tally_of(self, name: str) -> Tally | None:
+        owner = self._by_prefix.owning(name)
+        return None if owner is None else self.tallies[owner.name]
 
     # -- reading the log
 
@@ -260,9 +268,12 @@ class PartitionSizes:
         bound = self.bound
         entries = yield from self._page(self.index, bound, self.written.take(self.index, bound))
         last = min(bound, entries[-1].index)  # a gap can end later
+        marked: list[Append] = []
         for entry in entries:
             is_new = entry.index > self._opened_at
             for append in entry.appends:
+                if append.marks:
+                    marked.append(append)
                 for part in append.parts:
                     if (tally := self._tally_of(part.stream)) is not None:
                         for chunk in part.chunks:
@@ -270,26 +281,32 @@ class PartitionSizes:
                             if is_new:
                                 tally.new_events += chunk.count
                                 tally.new_bytes += chunk.raw_size
-        if special := with_deletions(entries):
-            yield from self._replace_timers(special)
-            if removed := (yield from self._removed_by(special, last)):
-                self._removals.append(self._subtract(removed))
+        for name, (tally, size) in self._held_in(marked).items():
+            replaced = yield from self._read(self._counted_size, name, tally)
+            tally.size += size - replaced
+        if removed := (yield from self._removed_by(with_deletions(entries), last)):
+            self._removals.append(self._subtract(removed))
         self.index = last
 
-    def _replace_timers(self, entries: list[Entry]) -> Iterator[None]:
-        newest = {
-            name: record for entry in entries for each in entry.appends for name, record in each.timers
-        }
-        for name, record in newest.items():
-            stream, size = pending_bytes(record)
-            if (tally := self._tally_of(stream)) is not None:
-                replaced = yield from self._read(self._counted_timers, name, tally)
-                tally.size += size - replaced
+    def _held_in(self, appends: Iterable[Append]) -> dict[str, tuple[Tally, int]]:
+        """By mark, what it holds after these appends: its name, or a stream's timers."""
+        held: dict[str, tuple[Tally, int]] = {}
+        for append in appends:
+            for name, _, _ in append.marks:
+                if (tally := self._tally_of(name)) is not None:
+                    held[name] = tally, MARK_BYTES + len(name)
+            for name, record in append.timers:
+                stream, size = pending_bytes(record)
+                if (tally := self._tally_of(stream)) is not None:
+                    held[name] = tally, size
+        return held
 
-    def _counted_timers(self, name: str, tally: Tally) -> int:
+    def _counted_size(self, name: str, tally: Tally) -> int:
         mark = self._store.mark(self._partition, name, index_max=self.index)
-        if mark is None or not mark.position or not tally.has(mark.index):
+        if mark is None or not tally.has(mark.index):
             return 0
+        if not name.startswith(STREAM_MARKS):
+            return MARK_BYTES + len(name)
         (entry,) = self._store.entries_at(self._partition, [mark.index])
         return pending_bytes(dict(entry.appends[mark.ordinal].timers)[name])[1]
 
@@ -301,6 +318,8 @@ class PartitionSizes:
                     command, state = record_in(entry.chunks(located)[0])
                     ranges = (command.versions or state.erased) if command.operation == "erase" else ()
                     erased.setdefault(command.stream, []).extend(ranges)
+        if not erased:
+            return []
         views, removed = [DeletionView(self._store, self._partition, at) for at in (self.index, last)], []
         for stream, versions in erased.items():
             if (tally := self._tally_of(stream)) is not None:
@@ -358,20 +377,16 @@ class PartitionSizes:
                     state = yield from self._read(view.state_of, stream)
                     size = yield from self._read(_live_bytes, entry, located, state)
                     tally.size += size
-            yield from self._fill_timers(entry, after) if entry.has_format_4 else ()
+            for name, (tally, size) in self._held_in(entry.appends).items():
+                if size and tally.filled == after < tally.declared:
+                    newest = yield from self._read(self._newest_index, name)
+                    tally.size += size if newest == entry.index else 0
         for tally in self._unfilled:
             if tally.filled == after:
                 tally.filled = min(*ends, entries[-1].index)
         self._unfilled = [tally for tally in self._unfilled if tally.filled < tally.declared]
         if not self._unfilled:
             self._unsaved_bytes = SAVE_AFTER_BYTES
-
-    def _fill_timers(self, entry: Entry, after: int) -> Iterator[None]:
-        for name, record in dict([each for append in entry.appends for each in append.timers]).items():
-            stream, size = pending_bytes(record)
-            if size and (tally := self._tally_of(stream)) and tally.filled == after < tally.declared:
-                newest = yield from self._read(self._newest_index, name)
-                tally.size += size if newest == entry.index else 0
 
     def _newest_index(self, name: str) -> int:
         mark = self._store.mark(self._partition, name, index_max=self.index)

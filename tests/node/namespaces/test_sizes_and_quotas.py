@@ -12,7 +12,6 @@ from allsource.node.namespaces import service
 from allsource.node.namespaces.counting import Counting
 from allsource.storage.model.cleanup.namespace_sizes import PartitionSizes
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.namespaces import Namespace
 from tests.node.users import write_users
 from tests.support.namespace_sizes import counted, is_within, reported
@@ -158,7 +157,6 @@ async def test_above_its_quota_only_what_would_enlarge_the_namespace_is_rejected
     await client.append("shop-2", [], timers=[timer])
     await client.append("shop-2", [], cancel_timers=["remind"])
     await client.append("other-1", events())
-    await client.move_marks(partition_of("shop-1", PARTITIONS), [Mark("shop-mark", 1, 0)])
     assert len((await client.read_stream("shop-1")).events) == 1
     await client.erase("shop-1", [1])
     await until(lambda: site.status()["namespaces"][0]["rejections"] == 2, pause_s=0.02)
@@ -171,6 +169,17 @@ async def test_above_its_quota_only_what_would_enlarge_the_namespace_is_rejected
     await client.delete("shop-0")
     await site.sizes_are_right()
     await client.append("shop-1", events())
+
+
+async def test_marks_count_and_only_existing_ones_move_above_the_quota(site):
+    await site.client.move_marks(0, [Mark(f"shop-{number}", 1, 0) for number in range(20)])
+    site.declare(bytes="1KiB")
+    await until(lambda: "are rejected" in str(site.status()["warnings"]), pause_s=0.02)
+    await site.client.move_marks(
+        0, [Mark("shop-0", 2, 0), Mark("group/shop-new", 1, 0), Mark("other", 1, 0)]
+    )
+    with pytest.raises(QuotaExceeded):
+        await site.client.move_marks(0, [Mark("shop-new", 1, 0)])
 
 
 async def test_an_accepted_timer_fires_above_the_quota(site):

@@ -4,21 +4,22 @@ import msgspec
 import pytest
 
 from allsource.node.namespaces.usage import ReplicaSizes, Report, Total, Traffic, Usage, totals
+from allsource.storage.model.stream_names.namespaces import Namespace
 
-KEY = b"shop"
+SHOP = Namespace("shop", ("shop-",))
 
 
-def report(*replicas, key=KEY, provisional=(), events_per_s=0.0):
+def report(*replicas, prefix="shop-", provisional=(), events_per_s=0.0):
     """Each replica is a partition, a log index and a size."""
     rows = [
         ReplicaSizes(partition, index, [size], list(provisional)) for partition, index, size in replicas
     ]
-    return Report([key], rows, [Traffic(events_per_s)])
+    return Report([prefix], rows, {"shop": Traffic(events_per_s)})
 
 
-def total(*recent, old=(), partitions=2):
+def total(*recent, old=(), partitions=2, namespace=SHOP):
     reports = [(each, True) for each in recent] + [(each, False) for each in old]
-    return totals([KEY], reports, partitions)[0]
+    return totals([namespace], reports, partitions)[0]
 
 
 def test_each_partition_counts_once_from_the_replica_that_has_come_furthest():
@@ -39,11 +40,18 @@ def test_a_new_replica_that_is_still_counting_does_not_lower_the_size():
 
 
 def test_the_size_is_provisional_without_a_partition_or_with_other_prefixes():
-    assert total(report((0, 1, 10)), report((1, 1, 20), key=b"other"))[:2] == (10, True)
+    assert total(report((0, 1, 10)), report((1, 1, 20), prefix="other-"))[:2] == (10, True)
+
+
+def test_a_peer_that_does_not_know_a_new_prefix_yet_counts_for_the_others():
+    wider = SHOP._replace(prefixes=("shop-", "cart-"))
+    assert total(report((0, 1, 10), (1, 1, 20)), report((0, 1, 5), prefix="cart-"), namespace=wider)[
+        :2
+    ] == (35, True)
 
 
 def test_a_report_whose_rows_do_not_match_is_invalid():
-    encoded = msgspec.msgpack.encode([[KEY], [[0, 1, [], []]], [[]]])
+    encoded = msgspec.msgpack.encode([["shop-"], [[0, 1, [], []]], {}])
     with pytest.raises(msgspec.DecodeError):
         msgspec.msgpack.decode(encoded, type=Report)
 

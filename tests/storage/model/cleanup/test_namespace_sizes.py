@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.cleanup.namespace_sizes import PartitionSizes, key_of
+from allsource.storage.model.cleanup.namespace_sizes import MARK_BYTES, PartitionSizes
 from allsource.storage.model.cleanup.scavenge import Scavenge
 from allsource.storage.model.deletion.deletions import deletion, erasure, truncation
 from allsource.storage.model.errors import DiskFull
@@ -42,7 +42,7 @@ def save(count, writer):
 
 
 def size_of(count, namespace):
-    return count.tallies[key_of(namespace)].size
+    return count.tallies[namespace.prefixes[0]].size
 
 
 def check(count, writer, namespace):
@@ -60,8 +60,9 @@ def check(count, writer, namespace):
         size += sum(
             len(pack(timer)) for timer in log.timers(stream)[0].pending if stream.startswith(prefixes)
         )
+    size += sum(MARK_BYTES + len(name) for name in writer.storage.mark_names(P, prefixes[0], "", 9))
     assert size <= size_of(count, namespace) <= size + len(events)
-    assert not count.is_provisional(count.tallies[key_of(namespace)])
+    assert not count.is_provisional(count.tallies[namespace.prefixes[0]])
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -73,7 +74,7 @@ def test_the_count_is_exact_after_any_interleaving(kind, streams, seed, monkeypa
     monkeypatch.setattr("allsource.storage.model.cleanup.namespace_sizes._PARTS_MAX", 3)
     monkeypatch.setattr("allsource.storage.model.cleanup.namespace_sizes._WRITTEN_BYTES", 4000 * PARTITIONS)
     writer = kind(MemoryStorage(partition_count=PARTITIONS), seed)
-    every = [Namespace(name, (name.partition("{")[0],)) for name in streams[:1] + streams[-2:]]
+    every = [Namespace(name, (name.partition("{")[0],)) for name in [streams[0], *streams[-2:], "m"]]
     count, random = opened(writer, every[0]), writer.random
     for _ in range(200):
         last = writer.last
@@ -122,7 +123,7 @@ def test_older_events_are_provisional_until_they_are_counted_once(writer):
     count = opened(writer, A)
     while not count.tallies:
         count.step()
-    assert count.is_provisional(count.tallies[key_of(A)])
+    assert count.is_provisional(count.tallies[A.prefixes[0]])
     finish(count, writer)
     check(count, writer, A)
     assert entries_read(writer, lambda: finish(count, writer)) == 0
@@ -130,6 +131,14 @@ def test_older_events_are_provisional_until_they_are_counted_once(writer):
     restarted = opened(writer, A._replace(name="renamed", quota_bytes=5))
     assert entries_read(writer, lambda: finish(restarted, writer)) == 0
     assert size_of(restarted, A) == size_of(count, A)
+
+
+def test_a_namespace_keeps_its_size_while_a_further_prefix_is_counted(writer):
+    finish(count := opened(writer, A), writer)
+    count.namespaces = Namespaces([A._replace(prefixes=("a", "b"))])
+    while "b" not in count.tallies:
+        count.step()
+    check(count, writer, A)
 
 
 def test_new_entries_are_not_read_again_and_replaced_ones_do_not_count(writer):
@@ -167,7 +176,7 @@ def test_a_large_removal_delays_neither_new_entries_nor_a_small_one(writer, monk
         count.bound = writer.last
         for _ in range(10):
             count.step()
-    assert count.is_provisional(count.tallies[key_of(A)])
+    assert count.is_provisional(count.tallies[A.prefixes[0]])
     check(count, writer, B)
     finish(count, writer)
     assert size_of(count, A) == 0
