@@ -43,10 +43,11 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.namespaces import OUTBOX_MARKS
 
 LOG = logging.getLogger("allsource.relay")
 
-FENCES = "outbox:"
+FENCES = OUTBOX_MARKS
 SLOTS = 8
 """Receipts for each partition. Every relay of an outbox must have the same number."""
 _FENCED_TOGETHER = 64

@@ -12,9 +12,16 @@ from collections.abc import Iterator, Mapping
 from allsource.node.requests.write.tag_quota import adds_timers
 from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.appends.decision import DecisionLog
+from allsource.storage.model.cleanup.followers import Follower
 from allsource.storage.model.entry import Append
 from allsource.storage.model.errors import QuotaExceeded
-from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespace, Namespaces
+from allsource.storage.model.stream_names.namespaces import (
+    IMPORT_MARKS,
+    NO_NAMESPACES,
+    OUTBOX_MARKS,
+    Namespace,
+    Namespaces,
+)
 from allsource.storage.model.timer_state.timer_records import timers_in
 
 
@@ -52,9 +59,17 @@ class NamespaceQuotas:
     def _enlarged(self, append: Append, log: DecisionLog) -> Iterator[Namespace]:
         yield from filter(None, [self._namespaces.owning(part.stream) for part in append.parts])
         for name, _, _ in append.marks:
-            if (namespace := self._namespaces.owning(name)) and log.mark(name) is None:
+            namespace = self._namespaces.owning(name)
+            if namespace and not _is_bookkeeping(namespace, name) and log.mark(name) is None:
                 yield namespace
         for record in append.timers:
             timers = timers_in(record.content)
             if (namespace := self._namespaces.owning(timers.stream)) and adds_timers(timers, log):
                 yield namespace
+
+
+def _is_bookkeeping(namespace: Namespace, mark: str) -> bool:
+    """Whether the mark is that of an import, a relay or an `eventsourcing` follower. Those have few,
+    and may be erasing, or working for another namespace."""
+    own = tuple([prefix + kind for prefix in namespace.prefixes for kind in (IMPORT_MARKS, OUTBOX_MARKS)])
+    return mark.startswith(own) or Follower.of(mark) is not None

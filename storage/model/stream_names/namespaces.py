@@ -19,7 +19,19 @@ PREFIX_BYTES_MAX = 48
 SCHEDULES = "schedule-"
 """What precedes a schedule's name in that of its stream."""
 QUOTA_WARNING_PERCENT = 80
-RESERVED = (SYSTEM_PREFIX, "(", USUAL, SCHEDULES, "allsource:", "erasure:", "import:", "outbox:", "group/")
+IMPORT_MARKS, OUTBOX_MARKS = "import:", "outbox:"
+"""What the marks of imports and relays begin with. In a namespace, one of its prefixes comes first."""
+RESERVED = (
+    SYSTEM_PREFIX,
+    "(",
+    USUAL,
+    SCHEDULES,
+    "allsource:",
+    "erasure:",
+    IMPORT_MARKS,
+    OUTBOX_MARKS,
+    "group/",
+)
 """What the names of the store's own streams and marks begin with. A snapshot stream has `(` for `{`."""
 
 

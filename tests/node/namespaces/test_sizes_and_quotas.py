@@ -178,6 +178,8 @@ async def test_marks_count_and_only_existing_ones_move_above_the_quota(site):
     await site.client.move_marks(
         0, [Mark("shop-0", 2, 0), Mark("group/shop-new", 1, 0), Mark("other", 1, 0)]
     )
+    bookkeeping = "shop-import:barrier/1", "shop-outbox:1", "{shop-Mailer}/shop-Bank"
+    await site.client.move_marks(0, [Mark(name, 1, 0) for name in bookkeeping])
     with pytest.raises(QuotaExceeded):
         await site.client.move_marks(0, [Mark("shop-new", 1, 0)])
 
