@@ -181,7 +181,11 @@ def _without_errors(rights: Rights, piece: ChunkSlice) -> ChunkSlice:
     """It covers the whole chunk, since a native client also gets the events outside the slice."""
     events = unpack_chunk(piece.chunk) if piece.stream.startswith(GROUPS) else []
     errors = [error_in(kind, data) for _, kind, data, _, _ in events]
-    hidden = [at for at, error in enumerate(errors) if error and not _may_read(rights, error.stream)]
+    hidden = [
+        at
+        for at, error in enumerate(errors)
+        if error and not _may_read(rights, error.subject or error.stream)
+    ]
     if not hidden:
         return piece
 

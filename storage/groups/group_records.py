@@ -182,6 +182,8 @@ class RetryRecord(msgspec.Struct, omit_defaults=True):
     """The delay that the handler has asked for, if any."""
     is_overdue: bool = False
     """Whether it describes an `OverdueCall`."""
+    subject: str = ""
+    """As in `StoredError`."""
 
 
 class _Link(msgspec.Struct):

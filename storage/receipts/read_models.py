@@ -81,7 +81,7 @@ async def _problem_of(store: ReceiptStore, group: str, progress: ErasureProgress
             step = f"upgrade its workers and let them run, or {_REBUILD}"
             return "a worker has passed over a notice, as those of 0.12 do", step
         case "parked":
-            step = f"give it an on_erased function, and run `allsource groups replay {quote(group)}`"
+            step = f"give it a working on_erased function, and run `allsource groups replay {quote(group)}`"
             return "it has parked a notice", step
         case "skipped":
             return "it was moved past a notice", _REBUILD

@@ -217,7 +217,7 @@ class Attempts:
 
     async def _release_streams(self, events: list[Event]) -> bool:
         """Deleted events do not hold up their stream. Returns False after a failure."""
-        for stream in {event.stream for event in events if self._parking.holds_up(event)}:
+        for stream in {event.stream for event in events if self._parking.has_parked_until(event)}:
             await self.next_parked(stream)
         return self._stopping.allows(events[0])
 

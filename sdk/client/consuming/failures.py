@@ -16,6 +16,7 @@ from allsource.client.errors import HandlerFailed
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.reads.notices import subject_of
 from allsource.storage.model.stream_names.groups import FAILED, failures_stream, mark_of_group
 
 RECORDING_S = 5.0
@@ -42,6 +43,8 @@ async def record_failure(
                 "error": storable(message.removeprefix(f"group {group!r}: ")),
                 "generation": mark.generation,
             }
+            if quoted is not None and (subject := subject_of(quoted)):
+                record["subject"] = subject
             metadata = await error_metadata(store, quoted)
             await store.append(failures_stream(group), NewEvent.json(FAILED, record, metadata))
     except (AllsourceError, TimeoutError) as error:

@@ -338,7 +338,7 @@ class _OrderedPartition(PartitionWorker):
     def is_plain(self, events: list[Event]) -> bool:
         """Whether none of these next events can be a suspect, be discarded, or be parked after another."""
         has_discarded = max(self.parking.discarded, default=0) > self.progress.position
-        is_held_up = bool(self.parking.by_stream) and any(map(self.parking.holds_up, events))
+        is_held_up = bool(self.parking.by_stream) and any(map(self.parking.has_parked_until, events))
         return not (self.attempts.is_isolating or is_held_up or has_discarded)
 
     def _update_unchecked(self) -> None:

@@ -52,6 +52,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event, Events, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.reads.notices import subject_of
 from allsource.storage.model.reads.pages import ReadPartition
 from allsource.storage.model.stream_names.groups import (
     DELETED,
@@ -214,6 +215,11 @@ class Parking:
         await persist(read, self._given_up)
 
     def holds_up(self, event: Event) -> bool:
+        """Whether the event must be parked without an attempt. A notice does not wait for the others in
+        its partition, which can be about anyone's streams, and can take effect in any order."""
+        return self.is_parked(event) if event.stream.startswith(DELETIONS) else self.has_parked_until(event)
+
+    def has_parked_until(self, event: Event) -> bool:
         """Whether this event, or an earlier event of its stream, is parked."""
         waiting = self.by_stream.get(event.stream)
         return waiting is not None and next(iter(waiting)) <= event.position
@@ -227,7 +233,14 @@ class Parking:
         # Without an attempt it has no error of its own, and no replay of its stream may end meanwhile.
         reason, metadata = await self._error(event, reason) if attempts else (reason, None)
         await self._park(
-            event.stream, event.position, event.version, event.type, reason, attempts, metadata
+            event.stream,
+            event.position,
+            event.version,
+            event.type,
+            reason,
+            attempts,
+            metadata,
+            subject_of(event),
         )
 
     async def failed_again(self, event: Event, reason: str, attempts: int) -> None:
@@ -235,7 +248,7 @@ class Parking:
         reason, metadata = await self._error(event, reason)
         if self.is_parked(event):
             place = event.stream, event.position, event.version
-            await self._park(*place, event.type, reason, attempts, metadata)
+            await self._park(*place, event.type, reason, attempts, metadata, subject_of(event))
 
     async def _error(self, event: Event, reason: str) -> tuple[str, Any]:
         """The error to store, and its metadata. A handler can fail after an erasure's receipt."""
@@ -270,6 +283,7 @@ class Parking:
         reason: str,
         attempts: int,
         metadata: Any = None,
+        subject: str = "",
     ) -> None:
         waiting = self.by_stream.setdefault(stream, {})
         is_earlier = position not in waiting and position < next(reversed(waiting), 0)
@@ -280,7 +294,7 @@ class Parking:
             self.by_stream[stream] = dict.fromkeys(sorted(waiting))
         error = storable(reason)
         link = {"stream": stream, "version": version, "type": kind, "attempts": attempts, "error": error}
-        await self._write(PARKED, position, link, metadata)
+        await self._write(PARKED, position, link | ({"subject": subject} if subject else {}), metadata)
 
     async def next_of(self, stream: str) -> int:
         """The position of the stream's next event to replay; 0 if there is none."""

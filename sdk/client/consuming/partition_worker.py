@@ -70,7 +70,7 @@ from allsource.storage.model.history import Lineage, current_history, restores_o
 from allsource.storage.model.partition import deletions_stream, partition_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.queries import MarksIn
-from allsource.storage.model.reads.notices import Notice, is_record
+from allsource.storage.model.reads.notices import is_record, subject_of
 from allsource.storage.model.reads.subscriptions import EventSource, Span, write_cursor
 from allsource.storage.model.stream_names.groups import (
     KEEPS_ERASED,
@@ -823,8 +823,7 @@ async def admitted(
 
 def _subject_of(event: Event) -> str:
     """The stream in whose order the event is handled. A notice must not overtake the events it removes."""
-    notice = Notice.of(event)
-    return event.stream if notice is None else notice.stream
+    return subject_of(event) or event.stream
 
 
 def _first_of(group: BaseExceptionGroup[BaseException]) -> BaseException:

@@ -29,6 +29,7 @@ from allsource.storage.groups.group_records import RetryRecord, newest_retry
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, MarkRefused, Unavailable
 from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.reads.notices import subject_of
 from allsource.storage.model.stream_names.groups import FAILED, retries_mark, retries_stream, skip_mark
 
 QUIET_S = 1.0
@@ -214,7 +215,7 @@ class RetryReports:
         record.is_overdue = is_overdue
         for first in events[:1]:
             record.partition, record.position = first.partition, first.position
-            record.stream, record.version = first.stream, first.version
+            record.stream, record.version, record.subject = first.stream, first.version, subject_of(first)
         if delay is not None:
             record.waited_ms = int(1000 * (time.monotonic() - delay.failed_at))
             record.delay_ms = None if delay.asked_s is None else int(1000 * delay.asked_s)

@@ -57,6 +57,8 @@ class StoredError(msgspec.Struct, frozen=True):
     """Only a link has it."""
     partition: _Number = 0
     """Only a failure has it."""
+    subject: str = ""
+    """If the event is a notice, the stream that it is about. Its readers may see the error."""
 
 
 class ErrorMetadata(msgspec.Struct, frozen=True):

@@ -47,6 +47,12 @@ class Notice:
         return version < self.first_version or any(version in versions for versions in self.erased)
 
 
+def subject_of(event: Event) -> str:
+    """The stream that a notice is about; empty for an ordinary event."""
+    notice = Notice.of(event)
+    return "" if notice is None else notice.stream
+
+
 def is_record(event: Event) -> bool:
     """Whether the event is a deletion record."""
     return event.stream.startswith(DELETIONS)

@@ -312,6 +312,21 @@ async def test_a_notice_that_replaces_a_parked_one_takes_its_place(shop):
     assert (BOB, 1) in shop.rows
 
 
+@in_both_orders
+async def test_a_parked_notice_holds_up_no_other(shop, ordered):
+    async def forget(notice, connection):
+        assert notice.stream != first
+        await shop.forget(notice, connection)
+
+    first, second = "c-1-{one}", "c-2-{one}"
+    await shop.write(first, second)
+    await shop.work(ordered=ordered)
+    await shop.client.erase(first)
+    await shop.client.erase(second)
+    assert await shop.work(ordered=ordered, on_erased=forget, poison="park") == [first]
+    assert shop.rows == {(first, 1)}
+
+
 @on_a_node
 async def test_the_progress_shows_a_skipped_notice_and_groups_that_get_none(shop):
     await shop.write(ADA)

@@ -17,6 +17,7 @@ from allsource.node.admission.users import User
 from allsource.storage.model.chunks import CHUNK_RAW_MAX, pack_events, unpack_chunk
 from allsource.storage.model.deletion.stored_errors import CRASHED
 from allsource.storage.model.stream_names.groups import PARKED
+from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.waiting import DEADLINE_S
 
@@ -57,6 +58,35 @@ async def test_only_readers_of_the_stream_see_an_error(servers, tmp_path, monkey
                 handle.stop()
                 with suppress(HandlerFailed):
                     await running
+
+
+@pytest.mark.parametrize(("poison", "attempts"), [("park", 1), ("stop", 1), ("stop", 10**6)])
+async def test_the_error_at_a_notice_is_for_the_readers_of_its_stream(monkeypatch, poison, attempts):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 100_000)
+    monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
+    with MemoryNode(partitions=1) as node:
+        async with node.client(timeout_s=DEADLINE_S) as client:
+            await client.append("card-1", NewEvent.json("Issued"))
+            await client.erase("card-1")
+
+            @client.consumer("g", retry=Backoff(attempts), poison=poison, notices=True)
+            async def handle(event, context):
+                if event.stream != "card-1":
+                    raise ValueError(PIN)
+
+            running = asyncio.create_task(handle.run())
+            try:
+                record = await record_with_pin(client)
+                page = await client._fetch(read := ReadStream(record.stream), StreamPage, DEADLINE_S)
+            finally:
+                handle.stop()
+                with suppress(HandlerFailed):
+                    await running
+    for name, may_see in (("support", True), ("neighbour", False)):
+        shown = []
+        redacting(User(name, grants=tuple((BLIND | READERS)[name])), read, shown.append)(page)
+        assert any(PIN.encode() in event.data for event in shown[0].events()) == may_see
 
 
 async def record_with_pin(client):
