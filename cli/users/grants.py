@@ -106,7 +106,7 @@ class Selection(NamedTuple):
         return left
 
 
-class LimitValue(click.ParamType[int]):
+class LimitValue(click.ParamType):  # type: ignore[type-arg]  # not generic in the oldest supported click
     """A limit or a quota in the file's syntax. `none` becomes 0."""
 
     def __init__(self, kind: ValueKind) -> None:
