@@ -123,6 +123,10 @@ class Nodes:
         self.run(wait_for(self.process, is_accepted, f"the nodes to accept {name}"))
         return token.text
 
+    def add_namespace(self, name: str) -> None:
+        """Declare a namespace with the prefix `NAME-`. The next `add_user` writes it."""
+        self._users[f"namespace {name}"] = {"namespace": name, "prefixes": [f"{name}-"]}
+
     def set_grants(self, name: str, *grants: dict[str, list[str]]) -> None:
         """Replace a user's grants, and keep its token. The nodes notice within a second or two."""
         self._users[name]["grants"] = list(grants)

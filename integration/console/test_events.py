@@ -11,6 +11,14 @@ from integration.console.events import append, button, expect_numbers, link, ope
 
 ODD_LABELS = ["<img src=x onerror=alert(1)>", 'a/b#c%20d,e&f="g"+h', "שלום:עולם"]
 EVENT = {"type": "Noted", "data": {}}
+PAGES_OF_A_TEAM = {
+    "/": "shop-",
+    "/events": "shop-1",
+    "/streams": "shop-1",
+    "/timers": "shop-1",
+    "/groups": "No consumer groups",
+    "/operations": "Retention",
+}
 
 
 def post(nodes, stream, **part):
@@ -179,7 +187,6 @@ def test_a_user_sees_only_what_the_grants_cover(page, secured, sign_in):
     for stream in ("mine-1", "theirs-1"):
         post(secured, stream, events=[EVENT], labels=["shared"], timers=[timer(stream, 2901)])
     sign_in(secured.add_user("finder", {"roles": ["read"], "streams": ["mine-*"]}), "/events")
-    link(page, "mine-").click()
     expect_streams(page, ["mine-1"])
     open_view(page, secured, "/find", label="shared")
     expect(page.get_by_text("covers only the streams")).to_be_visible()
@@ -188,3 +195,19 @@ def test_a_user_sees_only_what_the_grants_cover(page, secured, sign_in):
     expect(page.get_by_text("No event that you can read")).to_be_visible()
     link(page, "Timers").click()
     expect(timer_rows(page).locator(".event-number")).to_have_text(["mine-1"])
+
+
+def test_every_page_opens_for_a_team(page, secured, sign_in):
+    """A denied request is an error in the browser's log, which fails the test."""
+    for stream in ("shop-1", "crm-1"):
+        post(secured, stream, events=[EVENT], timers=[timer(stream, 2902)])
+    secured.add_namespace("crm")
+    secured.add_namespace("shop")
+    sign_in(
+        secured.add_user("shop", {"roles": ["read", "append", "consume", "delete"], "namespace": "shop"}),
+        "/",
+    )
+    for path, text in PAGES_OF_A_TEAM.items():
+        open_view(page, secured, path)
+        expect(page.get_by_role("main")).to_contain_text(text)
+        expect(page.get_by_role("main")).not_to_contain_text("crm")

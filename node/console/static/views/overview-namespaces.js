@@ -14,7 +14,7 @@ const FIGURES = ["Size", "Quota", "Growth/h", "Events/s", "Bytes/s", "Rejections
 /** A row for each namespace that the user may see; nothing if there is none. */
 export function namespacesCard({ namespaces }, checks) {
   const columns = ["Namespace", "Prefixes", "Used", ...FIGURES.map((label) => ({ label, numeric: true })), "Stuck groups"];
-  const hint = "The size is that of live events and timers, before compression and replication. Above its quota, a namespace takes no appends.";
+  const hint = "The size is that of live events, timers and marks, before compression and replication. Above its quota, a namespace takes no appends.";
   return namespaces?.length > 0 && card({ title: "Namespaces", hint }, table(columns, namespaces.map((one) => row(one, checks))));
 }
 
