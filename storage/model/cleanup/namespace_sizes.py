@@ -15,9 +15,10 @@ count is ignored, and everything is counted again.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from copy import replace
+from functools import lru_cache
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -28,7 +29,7 @@ from allsource.storage.model.cleanup.retention_sizes import live_runs
 from allsource.storage.model.cleanup.scavenge import ScavengeStore, rewritten_as_of
 from allsource.storage.model.deletion.deletions import DeletionState, merged, record_in
 from allsource.storage.model.deletion.views import DeletionView
-from allsource.storage.model.entry import Append, Entry, LocatedPart, with_deletions
+from allsource.storage.model.entry import GAP, Append, Entry, LocatedPart, with_deletions
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.log import StreamSlice
 from allsource.storage.model.partition import DELETIONS
@@ -43,7 +44,8 @@ SAVE_AFTER_BYTES = 4 << 20
 _PAGE_BYTES = 64 << 10
 _WRITTEN_BYTES = 16 << 20
 """For all partitions together."""
-_TAKEN_MAX = 64
+_TAKEN_MAX = 128
+_CACHED_NAMES = 256
 _SLICES_AT_ONCE = 256
 _PARTS_MAX = 20_000
 """How many parts a removal collects before it reads them. Many streams can share an entry."""
@@ -95,31 +97,31 @@ class _Removed(NamedTuple):
 
 
 class Written:
-    """The newest entries of a log, so that following need not read and decode them again."""
+    """The newest consecutive entries of a log, so that following need not read and decode them again."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._entries: deque[Entry] = deque()
+        self._entries: list[Entry] = []
         self._room = self._bytes_max = bytes_max
+        self._next_index = 0
 
     def add(self, entries: Sequence[Entry]) -> None:
         """Note a write, which replaces all entries from its first one on."""
-        if self._entries and entries[0].first_index <= self._entries[-1].index:
-            self._entries.clear()
-            self._room = self._bytes_max
         for entry in entries:
-            if (size := len(entry.record)) <= self._room:
+            self._room -= len(entry.record)
+            if entry.index != self._next_index or self._room < 0 or entry.kind == GAP:
+                self._entries, self._room, self._next_index = [], self._bytes_max, entry.index + 1
+            else:
                 self._entries.append(entry)
-                self._room -= size
+                self._next_index += 1
 
     def take(self, after: int, last: int) -> list[Entry]:
-        """A page of the consecutive entries after an index, up to the committed index `last`."""
-        entries, taken = self._entries, list[Entry]()
-        while entries and entries[0].index <= min(last, after + 1) and len(taken) < _TAKEN_MAX:
-            entry = entries.popleft()
-            self._room += len(entry.record)
-            if entry.index > after:
-                taken.append(entry)
-                after += 1
+        """A page of the entries after an index, up to the committed `last`; empty if it lacks them."""
+        start = after + 1 - (self._next_index - len(self._entries))
+        if start < 0:
+            return []
+        end = start + min(_TAKEN_MAX, last - after)
+        self._room += sum([len(entry.record) for entry in self._entries[:end]])
+        taken, self._entries = self._entries[start:end], self._entries[end:]
         return taken
 
 
@@ -156,8 +158,8 @@ class PartitionSizes:
         self._key = f"namespace-sizes/{partition}"
         self._opened_at = bound
         self._declared: Namespaces | None = None
-        self._by_prefix = NO_NAMESPACES
-        """One for each prefix, and named after it."""
+        self._tally_of: Callable[[str], Tally | None] = lambda name: None
+        """For a stream or a mark."""
         self._removals: deque[Iterator[None]] = deque()
         self._unfilled: list[Tally] = []
         self._unsaved_bytes = 0
@@ -232,7 +234,13 @@ class PartitionSizes:
                 is_new = yield from self._lacks(each)
                 tally = Tally(self.index, filled=self.index if is_new else 0)
             tallies[each.name] = tally
-        self._declared, self._by_prefix, self.tallies = namespaces, by_prefix, tallies
+
+        @lru_cache(_CACHED_NAMES)
+        def tally_of(name: str) -> Tally | None:
+            owner = by_prefix.owning(name)
+            return None if owner is None else tallies[owner.name]
+
+        self._declared, self._tally_of, self.tallies = namespaces, tally_of, tallies
         self._unfilled = [tally for tally in tallies.values() if tally.filled < tally.declared]
 
     def _lacks(self, namespace: Namespace) -> Generator[None, None, bool]:
@@ -251,10 +259,6 @@ class PartitionSizes:
         timers = yield from self._read(lambda: store.mark(partition, COUNT_MARK, index_max=self.index))
         return timers is None or not timers.position
 
-    def _tally_of(self, name: str) -> Tally | None:
-        owner = self._by_prefix.owning(name)
-        return None if owner is None else self.tallies[owner.name]
-
     # -- reading the log
 
     def _page(self, after: int, last: int, known: list[Entry]) -> Generator[None, None, list[Entry]]:
@@ -269,13 +273,14 @@ class PartitionSizes:
         entries = yield from self._page(self.index, bound, self.written.take(self.index, bound))
         last = min(bound, entries[-1].index)  # a gap can end later
         marked: list[Append] = []
+        tally_of = self._tally_of
         for entry in entries:
             is_new = entry.index > self._opened_at
             for append in entry.appends:
                 if append.marks:
                     marked.append(append)
                 for part in append.parts:
-                    if (tally := self._tally_of(part.stream)) is not None:
+                    if (tally := tally_of(part.stream)) is not None:
                         for chunk in part.chunks:
                             tally.size += chunk.raw_size
                             if is_new:

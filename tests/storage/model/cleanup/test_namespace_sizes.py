@@ -149,6 +149,10 @@ def test_new_entries_are_not_read_again_and_replaced_ones_do_not_count(writer):
         for _ in range(2):
             writer.write(writer.request(IN_A, events))
             count.written.add(writer.storage.entries_at(P, [writer.last]))
+    finish(count, writer)
+    check(count, writer, A)
+    writer.write(writer.request(IN_A))
+    count.written.add(writer.storage.entries_at(P, [writer.last]))
     assert entries_read(writer, lambda: finish(count, writer)) == 0
     check(count, writer, A)
 
