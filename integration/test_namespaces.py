@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from datetime import timedelta
 
-from allsource import Client, NewEvent, QuotaExceeded, RetentionPolicy, SqliteTable, Timer
+from allsource import Client, NewEvent, OutcomeUnknown, QuotaExceeded, RetentionPolicy, SqliteTable, Timer
 from allsource.storage.model.stream_names.namespaces import Namespace
 from allsource.typed import Aggregate, Decision, EventTypes, Typed
 from integration.harness import DEADLINE_S, PATIENCE_S
@@ -50,6 +50,9 @@ class Neighbour:
                 await self.client.append(stream, [NewEvent.json("Reading", "x" * 4000) for _ in range(5)])
             except QuotaExceeded:
                 self.rejections += 1
+            except OutcomeUnknown as error:  # the rejection of an append that was in flight at the kill
+                if error.details.get("reason") != QuotaExceeded.code:
+                    raise
 
     async def reset_groups(self):
         async def ignore(event, context):

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from allsource.client import NewEvent, QuotaExceeded, Timer
+from allsource.client import NewEvent, OutcomeUnknown, QuotaExceeded, Timer
 from allsource.config.schema import AuthSettings
 from allsource.node.namespaces import service
 from allsource.node.namespaces.counting import Counting
@@ -223,8 +223,10 @@ async def test_every_node_knows_the_size_across_a_failover_and_a_restart(tmp_pat
         await site.nodes.ready("n2")
         await site.sizes_are_right()
         for stream in STREAMS:
-            with pytest.raises(QuotaExceeded):
+            # An append that is resent while leadership returns has an unknown outcome.
+            with pytest.raises((QuotaExceeded, OutcomeUnknown)) as caught:
                 await site.client.append(stream, events())
+            assert caught.value.details.get("reason", caught.value.code) == QuotaExceeded.code
 
 
 async def test_a_cluster_without_namespaces_counts_and_reports_nothing(tmp_path, monkeypatch):
