@@ -63,7 +63,7 @@ def test_the_code_is_that_of_the_shop() -> None:
 
 
 def test_the_tests_of_the_shop_pass(project: Path) -> None:
-    assert "5 passed" in shell(project, "python manage.py makemigrations --check; python -m pytest")
+    assert "6 passed" in shell(project, "python manage.py makemigrations --check; python -m pytest")
 
 
 def test_the_commands(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:

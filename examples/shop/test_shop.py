@@ -87,6 +87,16 @@ def test_an_erasure_does_not_change_the_revenue(ada, workers):
     until(lambda: figures() == [(1, 500, 500)])
 
 
+def test_an_erasure_does_not_wait_for_the_outbox(ada, workers, monkeypatch):
+    def erased():
+        return [event.erased for event in get_client().scan() if event.stream == f"customer-{ada}"]
+
+    until(erased)
+    monkeypatch.setattr(services, "append", lambda *_: None)  # the request never arrives
+    services.forget(ada)
+    until(lambda: erased() == [True])
+
+
 def test_an_order_is_accepted_while_the_read_model_is_behind(ada, workers, monkeypatch):
     monkeypatch.setattr(views, "WAIT_S", 0.1)
     get_client().group("revenue").pause()

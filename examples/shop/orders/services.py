@@ -5,7 +5,7 @@ from datetime import timedelta
 from django.db import transaction
 
 from allsource import NewEvent, Timer
-from allsource.django import append
+from allsource.django import append, get_client
 from orders.models import Customer, Order
 
 TIME_TO_PAY = timedelta(minutes=30)
@@ -21,7 +21,9 @@ def register(customer):
 @transaction.atomic
 def forget(customer_id):
     Customer.objects.filter(pk=customer_id).delete()
-    return append(f"customer-{customer_id}", NewEvent.json("CustomerForgotten"))
+    stream = f"customer-{customer_id}"
+    transaction.on_commit(lambda: get_client().erase(stream, timeout_s=2), robust=True)
+    return append(stream, NewEvent.json("CustomerForgotten"))
 
 
 @transaction.atomic
