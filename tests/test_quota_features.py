@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 import pytest
 
-from allsource import InvalidRequest, NewEvent, QuotaExceeded
+from allsource import InvalidRequest, Mark, NewEvent, NotFound, QuotaExceeded, RetentionPolicy, StreamAppend
 from allsource.cli.extract.live import check_quota
 from allsource.client.calls import Call, RetryAction, judge
 from allsource.outbox import Relay
@@ -36,6 +36,15 @@ async def fill(client):
                 await asyncio.sleep(0.05)
 
 
+async def use_the_margin(http):
+    """Append as an HTTP worker, until it is rejected again."""
+    path = "/v1/streams/shop-filler/events?from_handler=true"
+    for count, status in ((300, 201), (300, 201), (1, 403)):
+        body = {"events": [{"type": "Filler", "data": LARGE}] * count}
+        while (await http.post(path, json=body)).status != status:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
+
 async def shows_the_wait(client, name):
     group = client.group(name)
     while not any("QuotaExceeded" in each.error for each in (await group.state()).retries):  # noqa: ASYNC110
@@ -52,6 +61,7 @@ async def test_writers_in_the_background_wait_and_lose_nothing(teams, tmp_path):
     async with teams.client() as client, teams.http() as http, asyncio.timeout(2 * DEADLINE_S):
         await client.append("shop-in", NewEvent.json("In"))
         await fill(client)
+        await use_the_margin(http)
         outbox.append("shop-relayed", "Placed")
         relay, schedule = Relay(client, outbox.url), client.schedule("shop-s", "* * * * * *", type="Tick")
 
@@ -103,6 +113,47 @@ async def test_writers_in_the_background_wait_and_lose_nothing(teams, tmp_path):
         assert [
             (await client.stream_info(f"shop-{each}")).current_version for each in ("out", "relayed")
         ] == [2, 1]
+
+
+async def test_retention_frees_a_full_namespace_although_it_waits_for_handlers_that_append(teams):
+    async with teams.client() as client, asyncio.timeout(2 * DEADLINE_S):
+        await client.append("shop-in", [NewEvent.json("In", data) for data in [LARGE] * 1000 + [None]])
+
+        @client.consumer("shop-single", prefix="shop-in")
+        async def single(event, context):
+            if event.version % 500 == 0:
+                await client.append("shop-out", NewEvent.json("Out"))
+
+        @client.consumer("shop-batches", prefix="shop-in", batch=100)
+        async def batches(events, context):
+            if events[-1].version == 1001:
+                await client.append("shop-out", NewEvent.json("Out"))
+
+        await fill(client)
+        await asyncio.gather(*[client.group(f"shop-{each}").resume() for each in ("single", "batches")])
+        with suppress(NotFound):
+            await client.delete("shop-filler")
+        await client.set_retention([RetentionPolicy("shop-in", max_count=1)])
+        async with started(single), started(batches):
+            while True:
+                with suppress(QuotaExceeded):
+                    await client.append("shop-new", NewEvent.json("New"))
+                    break
+                await asyncio.sleep(0.1)
+        assert (await client.stream_info("shop-out")).current_version == 3
+
+
+async def test_an_eventsourcing_follower_uses_the_margin(teams):
+    async with teams.client() as client, asyncio.timeout(DEADLINE_S):
+        await fill(client)
+        output = StreamAppend("{shop-Mailer}/1", [NewEvent.json("Sent")])
+        while True:
+            with suppress(QuotaExceeded):
+                await client.append_many([output], marks=[Mark("{shop-Mailer}/shop-Bank", 1, 0)])
+                break
+            await asyncio.sleep(0.1)
+        with pytest.raises(QuotaExceeded):
+            await client.append_many([StreamAppend("{shop-Mailer}/1", [NewEvent.json("Sent")])])
 
 
 @dataclass(frozen=True)

@@ -74,9 +74,9 @@ class NamespaceUsage:
         self._replica.namespaces = msgspec.msgpack.encode(own)
         reports = [(report, now - at < RECENT_US) for report, at in self._reports.values()]
         found = totals(self._usage, [(own, True), *reports], self._partitions)
-        for usage, total in zip(self._usage.values(), found, strict=True):
-            usage.update(now, total)
-        self._quotas.update({each: usage.total.size for each, usage in self._usage.items()})
+        for (namespace, usage), total in zip(self._usage.items(), found, strict=True):
+            usage.update(now, total, namespace.quota_bytes)
+        self._quotas.update(self._usage)
         self.counting.start_round()
 
     def _report(self, now: int) -> Report:
@@ -130,8 +130,7 @@ class NamespaceUsage:
                 yield ClusterWarning(
                     kind="namespace",
                     message=f"the namespace {name} uses {percent} % of its quota{effect}",
-                    advice="Delete some of its events, or raise the quota with `allsource namespaces set`."
-                    " Retention frees nothing that a group needs while its handler waits for the quota.",
+                    advice="Delete some of its events, or raise the quota with `allsource namespaces set`.",
                 )
 
     def samples(self) -> Iterator[Sample]:

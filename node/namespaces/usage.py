@@ -19,6 +19,9 @@ RATE_US = 60_000_000
 GROWTH_US = 600_000_000
 """The periods over which rates and growth are averaged."""
 SAMPLE_US = 5_000_000
+SETTLE_US = 5_000_000
+"""After this time above a quota, the size includes the writes that got past it."""
+MARGIN_BYTES_MIN = 1 << 20
 
 
 class ReplicaSizes(msgspec.Struct, array_like=True, frozen=True):
@@ -110,6 +113,9 @@ class Usage:
         """Since this node's start, as a leader."""
         self.total = Total(0, True, Traffic())
         self.growth = Trend(GROWTH_US)
+        self.handlers_max = 0
+        """Above the quota, the size up to which handlers may append (rule 152)."""
+        self._settled_at = 0
         self._rates = Trend(RATE_US), Trend(RATE_US), Trend(RATE_US)
 
     def traffic(self, now_us: int) -> Traffic:
@@ -119,9 +125,13 @@ class Usage:
         events, size, rejections = (trend.per_s or 0.0 for trend in self._rates)
         return Traffic(events, size, rejections, self.rejections)
 
-    def update(self, now_us: int, total: Total) -> None:
+    def update(self, now_us: int, total: Total, quota: int | None) -> None:
         """Record the cluster's total. Counting older events is no growth."""
         self.total = total
+        if quota is None or total.size <= quota:
+            self.handlers_max, self._settled_at = 0, now_us + SETTLE_US
+        elif not (self.handlers_max or total.is_provisional) and now_us >= self._settled_at:
+            self.handlers_max = total.size + max(quota // 20, MARGIN_BYTES_MIN)
         if total.is_provisional:
             self.growth = Trend(GROWTH_US)
         else:

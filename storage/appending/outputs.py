@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 
 from allsource.storage.appending.causes import (
     Send,
@@ -32,6 +33,7 @@ from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import (
     EventIdConflict,
     OutcomeUnknown,
+    QuotaExceeded,
     Rejected,
     StreamDeleted,
     WrongExpectedVersion,
@@ -67,11 +69,22 @@ def _is_of_batch(request: AppendRequest) -> bool:
 def append_output(request: AppendRequest, send: Send, *, compress: bool) -> Awaitable[AppendResult]:
     """Send an append of a handler, so that a redelivery does not repeat it."""
     once = _append_each_once if _is_of_batch(request) else _append_whole_once
+    send = partial(_send_within_margin, send)
 
     def append(send: Send) -> Awaitable[AppendResult]:
         return once(request, send, compress=compress)
 
     return with_cause(request, send, append) if has_cause(request) else append(send)
+
+
+async def _send_within_margin(send: Send, request: AppendRequest) -> AppendResult:
+    """Use the margin above a quota if necessary (rule 152). Older nodes reject that field, and have no
+    such quotas."""
+    try:
+        return await send(request)
+    except QuotaExceeded:
+        pass
+    return await send(request._replace(from_handler=True))
 
 
 async def _append_whole_once(request: AppendRequest, send: Send, *, compress: bool) -> AppendResult:

@@ -1718,6 +1718,8 @@ export interface operations {
                 label?: string[];
                 /** @description What a retry must repeat: `all` of its events, or only their ids, types and `data`. */
                 compare?: "all" | "data";
+                /** @description For a group's worker that got `quota_exceeded`: use the margin above the namespace's quota. */
+                from_handler?: boolean;
                 /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
                 timeout?: string;
             };
@@ -1810,6 +1812,8 @@ export interface operations {
                 label?: string[];
                 /** @description What a retry must repeat: `all` of its events, or only their ids, types and `data`. */
                 compare?: "all" | "data";
+                /** @description For a group's worker that got `quota_exceeded`: use the margin above the namespace's quota. */
+                from_handler?: boolean;
                 /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
                 timeout?: string;
             };

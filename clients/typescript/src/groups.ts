@@ -21,6 +21,7 @@ import {
   rejectUnknown,
   type Time,
 } from "./events.js";
+import { callHandler } from "./handlers.js";
 import { kindOf } from "./json.js";
 import { handleInLanes, type Progress } from "./lanes.js";
 import { noticeOf } from "./notices.js";
@@ -308,7 +309,7 @@ export class Worker<E extends EventType> {
     let progress: Progress = { count: events.length };
     if ("perBatch" in handler) {
       try {
-        await this.#finish(handler.perBatch(events, { signal, attempt, claims }));
+        await this.#finish(callHandler(() => handler.perBatch(events, { signal, attempt, claims })));
       } catch (error) {
         progress = { count: 0, failure: { error } };
       }
@@ -321,7 +322,7 @@ export class Worker<E extends EventType> {
         if (this.#overtakers.pass(event)) return;
         await lease.renewIfOverdue();
         signal.throwIfAborted();
-        await this.#finish(handler.perEvent(event, { signal, attempt, generation }));
+        await this.#finish(callHandler(() => handler.perEvent(event, { signal, attempt, generation })));
         this.#overtakers.add(event, generation);
       });
     }

@@ -2,6 +2,7 @@
 
 import { type CallOptions, invalid } from "./errors.js";
 import { encodeEvent, encodeTime, type NewEvent, type Query, rejectUnknown, type Time } from "./events.js";
+import { sendWithinMargin } from "./handlers.js";
 import { checkOptions } from "./options.js";
 import type { Input, Schemas } from "./routes.js";
 import type { Transport, Write } from "./transport.js";
@@ -99,13 +100,17 @@ export async function append(
 ): Promise<AppendResult> {
   const { failIf, compare, signal, timeoutMs, ...ofStream } = checkOptions("append", options);
   const part = encodePart(events, ofStream);
-  return transport.write(
-    "POST /v1/streams/{stream}/events",
-    { path: { stream }, query: { compare }, body: { ...part, fail_if: failIf } },
-    // A batch has no place for `compare`.
-    compare === undefined ? { ...writeOf([part]), stream: String(stream) } : writeOf([part]),
-    { signal, timeoutMs },
-    (result, duplicate) => ({ ...appendedStream(result), ...committed(result, duplicate) }),
+  return sendWithinMargin((from_handler) =>
+    transport.write(
+      "POST /v1/streams/{stream}/events",
+      { path: { stream }, query: { compare, from_handler }, body: { ...part, fail_if: failIf } },
+      // A batch has no place for the query.
+      compare === undefined && !from_handler
+        ? { ...writeOf([part]), stream: String(stream) }
+        : writeOf([part]),
+      { signal, timeoutMs },
+      (result, duplicate) => ({ ...appendedStream(result), ...committed(result, duplicate) }),
+    ),
   );
 }
 
@@ -124,15 +129,20 @@ export async function appendMany(
     stream,
     ...encodePart(events, rest),
   }));
-  return transport.write(
-    "POST /v1/append",
-    {
-      query: { compare },
-      body: { streams: orNone(streams), fail_if: failIf, expected_tag: expectedTag, marks, partition },
-    },
-    writeOf(streams),
-    { signal, timeoutMs },
-    (result, duplicate) => ({ streams: result.streams.map(appendedStream), ...committed(result, duplicate) }),
+  return sendWithinMargin((from_handler) =>
+    transport.write(
+      "POST /v1/append",
+      {
+        query: { compare, from_handler },
+        body: { streams: orNone(streams), fail_if: failIf, expected_tag: expectedTag, marks, partition },
+      },
+      writeOf(streams),
+      { signal, timeoutMs },
+      (result, duplicate) => ({
+        streams: result.streams.map(appendedStream),
+        ...committed(result, duplicate),
+      }),
+    ),
   );
 }
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
+from allsource.node.namespaces.usage import Usage
 from allsource.node.requests.write.tag_quota import adds_timers
 from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.appends.decision import DecisionLog
@@ -29,24 +30,30 @@ class NamespaceQuotas:
     """The namespaces that are above their quotas."""
 
     def __init__(self) -> None:
-        self.exceeded: dict[Namespace, int] = {}
-        """Each with its size."""
+        self.exceeded: dict[Namespace, Usage] = {}
         self.rejections: Counter[str] = Counter()
         """By name. The reader removes them."""
         self._namespaces = NO_NAMESPACES
 
-    def update(self, sizes: Mapping[Namespace, int]) -> None:
+    def update(self, usages: Mapping[Namespace, Usage]) -> None:
         """Apply the newest sizes."""
-        self.exceeded = {each: size for each, size in sizes.items() if size > (each.quota_bytes or size)}
+        self.exceeded = {
+            each: usage
+            for each, usage in usages.items()
+            if each.quota_bytes and usage.total.size > each.quota_bytes
+        }
         self._namespaces = Namespaces(self.exceeded)
 
     def refusal(self, request: AppendRequest, append: Append, log: DecisionLog) -> QuotaExceeded | None:
         """The error for a request that would store this `append`. A timer counts when it is set, so its
         firing passes."""
-        if request.firing is not None or (namespace := next(self._enlarged(append, log), None)) is None:
+        full = self._enlarged(append, log)
+        if request.from_handler or any(Follower.of(name) for name, _, _ in append.marks):
+            full = filter(self._has_used_its_margin, full)
+        if request.firing is not None or (namespace := next(full, None)) is None:
             return None
         name, _, quota = namespace
-        size = self.exceeded[namespace]
+        size = self.exceeded[namespace].total.size
         self.rejections[name] += 1
         return QuotaExceeded(
             f"the namespace {name} holds {size} bytes, and its quota is {quota}; nothing was written."
@@ -55,6 +62,10 @@ class NamespaceQuotas:
             size_bytes=size,
             quota_bytes=quota,
         )
+
+    def _has_used_its_margin(self, namespace: Namespace) -> bool:
+        usage = self.exceeded[namespace]
+        return usage.total.size > usage.handlers_max
 
     def _enlarged(self, append: Append, log: DecisionLog) -> Iterator[Namespace]:
         yield from filter(None, [self._namespaces.owning(part.stream) for part in append.parts])

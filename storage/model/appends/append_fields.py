@@ -164,6 +164,7 @@ FIELDS = {
     "keeps_ids": Field(None, None, is_conditional=True),
     "compares_data": Field(None, None, is_plain=True),
     "own_key": Field(None, None),
+    "from_handler": Field(None, None),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

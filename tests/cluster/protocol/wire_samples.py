@@ -230,6 +230,7 @@ REQUESTS: list[Request] = [
     OfferRows(3, ""),
     ReadRows(3, "a checkpoint", b"a cursor"),
     ReadReceipt("1-2-abcdef", True, ("a directory",)),
+    AppendRequest((), from_handler=True),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)

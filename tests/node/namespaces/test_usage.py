@@ -61,12 +61,26 @@ def test_rates_cover_a_minute_and_growth_ten():
     for second in range(700):
         usage.events += 10 if second < 600 else 2
         traffic = usage.traffic(second * 10**6)
-        usage.update(second * 10**6, Total(-3 * second if second > 90 else 10**9, False, traffic))
+        usage.update(second * 10**6, Total(-3 * second if second > 90 else 10**9, False, traffic), None)
     assert (traffic.events_per_s, usage.growth.per_s) == (2, -3)
 
 
 def test_counting_is_no_growth():
     usage = Usage()
     for second, is_provisional in enumerate([False, False, True, False]):
-        usage.update(second * 10**7, Total(10**second, is_provisional, Traffic()))
+        usage.update(second * 10**7, Total(10**second, is_provisional, Traffic()), None)
     assert usage.growth.per_s is None
+
+
+@pytest.mark.parametrize(("quota", "margin"), [(1000, 1 << 20), (1 << 30, (1 << 30) // 20)])
+def test_the_margin_begins_at_the_settled_size_and_is_renewed_only_below_the_quota(quota, margin):
+    usage = Usage()
+
+    def handlers_max(second, size, is_provisional=False):
+        usage.update(second * 10**6, Total(size, is_provisional, Traffic()), quota)
+        return usage.handlers_max
+
+    assert [handlers_max(0, quota), handlers_max(4, 2 * quota), handlers_max(6, 2 * quota, True)] == [0] * 3
+    later = [handlers_max(7, 3 * quota), handlers_max(60, 9 * quota), handlers_max(99, quota + 1)]
+    assert later == [3 * quota + margin] * 3
+    assert [handlers_max(100, quota), handlers_max(105, 2 * quota)] == [0, 2 * quota + margin]

@@ -74,6 +74,7 @@ FIELDS = {
     "keeps_ids": Field(True, None),
     "compares_data": Field(True, None),
     "own_key": Field(bytes(8), None),
+    "from_handler": Field(True, None),
 }
 
 

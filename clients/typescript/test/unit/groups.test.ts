@@ -9,7 +9,19 @@ import {
   QuotaExceededError,
   UnavailableError,
 } from "../../src/index.js";
-import { busy, failure, hang, ok, type Reply, refusal, reset, scripted, stored } from "../fake.js";
+import {
+  appended,
+  busy,
+  EVENT,
+  failure,
+  hang,
+  ok,
+  type Reply,
+  refusal,
+  reset,
+  scripted,
+  stored,
+} from "../fake.js";
 
 const joined = (member: string, lease_ms = 60_000) => ok({ member, lease_ms }, 201);
 const done = ok({ member: "m1", lease_ms: 60_000 });
@@ -71,6 +83,21 @@ test("a worker reports that a quota has rejected its output", async () => {
   await client.consume("g", () => Promise.reject(new Error("no invoice", { cause })), options);
   assert.equal(log[2], "retry m1 1 0 Error: no invoice true");
 });
+
+for (const method of ["consume", "consumeBatches"] as const) {
+  test(`the appends of a handler of ${method}, and no others, use the margin above a quota`, async () => {
+    const { client, log, options } = cluster({ fetch: [batch(1, 1)] });
+    const full = refusal(403, "quota_exceeded");
+    const output = scripted([(sent) => (sent.query.get("from_handler") === "true" ? appended : full)(sent)]);
+    const handler = async () => {
+      await output.client.append("s", [EVENT]);
+      await output.client.appendMany([{ stream: "s", events: [EVENT] }]);
+    };
+    await client[method]("g", handler, options);
+    assert.equal(log[2], "ack m1 1");
+    await failure(handler(), QuotaExceededError);
+  });
+}
 
 test("a batch handler's failure names no event, whatever it throws", async () => {
   const { client, log, options } = cluster({ fetch: [batch(1, 1, 2)] });
