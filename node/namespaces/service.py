@@ -16,7 +16,7 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.namespaces.counting import Counting
 from allsource.node.namespaces.usage import ReplicaSizes, Report, Usage, totals
 from allsource.node.observe.prometheus import Sample
-from allsource.node.requests.write.namespace_quota import NamespaceQuotas
+from allsource.node.requests.write.namespace_quota import Level, NamespaceQuotas
 from allsource.storage.model.stream_names.namespaces import (
     NO_NAMESPACES,
     QUOTA_WARNING_PERCENT,
@@ -76,7 +76,9 @@ class NamespaceUsage:
         found = totals(self._usage, [(own, True), *reports], self._partitions)
         for (namespace, usage), total in zip(self._usage.items(), found, strict=True):
             usage.update(now, total, namespace.quota_bytes)
-        self._quotas.update(self._usage)
+        self._quotas.update(
+            {each: Level(usage.total.size, usage.handlers_max) for each, usage in self._usage.items()}
+        )
         self.counting.start_round()
 
     def _report(self, now: int) -> Report:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
-from allsource.node.namespaces.usage import Usage
 from allsource.node.requests.write.tag_quota import adds_timers
 from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.appends.decision import DecisionLog
@@ -26,22 +26,25 @@ from allsource.storage.model.stream_names.namespaces import (
 from allsource.storage.model.timer_state.timer_records import timers_in
 
 
+class Level(NamedTuple):
+    """A namespace's size, and the size up to which handlers may append above its quota (rule 152)."""
+
+    size: int
+    handlers_max: int
+
+
 class NamespaceQuotas:
     """The namespaces that are above their quotas."""
 
     def __init__(self) -> None:
-        self.exceeded: dict[Namespace, Usage] = {}
+        self.exceeded: dict[Namespace, Level] = {}
         self.rejections: Counter[str] = Counter()
         """By name. The reader removes them."""
         self._namespaces = NO_NAMESPACES
 
-    def update(self, usages: Mapping[Namespace, Usage]) -> None:
+    def update(self, levels: Mapping[Namespace, Level]) -> None:
         """Apply the newest sizes."""
-        self.exceeded = {
-            each: usage
-            for each, usage in usages.items()
-            if each.quota_bytes and usage.total.size > each.quota_bytes
-        }
+        self.exceeded = {each: at for each, at in levels.items() if at.size > (each.quota_bytes or at.size)}
         self._namespaces = Namespaces(self.exceeded)
 
     def refusal(self, request: AppendRequest, append: Append, log: DecisionLog) -> QuotaExceeded | None:
@@ -53,7 +56,7 @@ class NamespaceQuotas:
         if request.firing is not None or (namespace := next(full, None)) is None:
             return None
         name, _, quota = namespace
-        size = self.exceeded[namespace].total.size
+        size = self.exceeded[namespace].size
         self.rejections[name] += 1
         return QuotaExceeded(
             f"the namespace {name} holds {size} bytes, and its quota is {quota}; nothing was written."
@@ -64,8 +67,8 @@ class NamespaceQuotas:
         )
 
     def _has_used_its_margin(self, namespace: Namespace) -> bool:
-        usage = self.exceeded[namespace]
-        return usage.total.size > usage.handlers_max
+        level = self.exceeded[namespace]
+        return level.size > level.handlers_max
 
     def _enlarged(self, append: Append, log: DecisionLog) -> Iterator[Namespace]:
         yield from filter(None, [self._namespaces.owning(part.stream) for part in append.parts])
