@@ -78,8 +78,8 @@ def append_output(request: AppendRequest, send: Send, *, compress: bool) -> Awai
 
 
 async def _send_within_margin(send: Send, request: AppendRequest) -> AppendResult:
-    """Use the margin above a quota if necessary (rule 152). Older nodes reject that field, and have no
-    such quotas."""
+    """Use the margin above a quota if necessary (rule 152). The first attempt omits the field, because
+    no fast path serves it."""
     try:
         return await send(request)
     except QuotaExceeded:
