@@ -2,8 +2,18 @@
 
 import { QuotaExceededError } from "./errors.js";
 
-const hooks = globalThis.process?.getBuiltinModule?.("node:async_hooks");
-const inHandler = hooks && new hooks.AsyncLocalStorage<true>();
+/** What this module needs of an `AsyncLocalStorage`. */
+interface Storage {
+  run<T>(value: true, callback: () => T): T;
+  getStore(): true | undefined;
+}
+
+let inHandler: Storage | undefined;
+
+/** The entry point for Node.js calls it. */
+export function trackHandlers(storage: Storage): void {
+  inHandler = storage;
+}
 
 /** Calls a handler. The appends that it starts may use the margin above a namespace's quota. */
 export function callHandler<T>(handler: () => T): T {

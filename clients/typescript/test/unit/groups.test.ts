@@ -8,7 +8,7 @@ import {
   Park,
   QuotaExceededError,
   UnavailableError,
-} from "../../src/index.js";
+} from "../../src/node/index.js";
 import {
   appended,
   busy,
