@@ -7,7 +7,7 @@ editable install keeps the metadata of the day on which it was made. Change the 
 
 import re
 
-VERSION = "0.13.0"
+VERSION = "0.14.0"
 
 PREVIOUS_RELEASE = (0, 12)
 """The oldest release whose nodes this version works with."""

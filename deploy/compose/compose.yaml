@@ -3,7 +3,7 @@
 name: allsource
 
 x-node: &node
-  image: allsource:0.13.0
+  image: allsource:0.14.0
   pull_policy: never
   restart: unless-stopped
   read_only: true

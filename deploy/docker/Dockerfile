@@ -1,6 +1,6 @@
 # An allsource node. See docs/operating/containers.md. From the top of the checkout:
 #
-#   docker build -f deploy/docker/Dockerfile -t allsource:0.13.0 .
+#   docker build -f deploy/docker/Dockerfile -t allsource:0.14.0 .
 
 # Both stages use one base image, because the compiled wheel fits one Python version and one C library.
 ARG BASE=python:3.14-slim

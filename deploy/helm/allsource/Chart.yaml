@@ -2,6 +2,6 @@ apiVersion: v2
 name: allsource
 description: A partitioned, replicated event store
 type: application
-version: 0.13.0
-appVersion: 0.13.0
+version: 0.14.0
+appVersion: 0.14.0
 kubeVersion: ">=1.23.0-0"
