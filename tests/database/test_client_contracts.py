@@ -10,6 +10,7 @@ from allsource.database import dispatch
 from allsource.database.store import Store
 from allsource.repository.cluster import ClusterRepository
 from tests.storage.calls_contract import Awaited, CallsContract
+from tests.storage.clock_contract import ClockContract
 from tests.storage.deletion_contract import DeletionContract
 from tests.storage.following_contract import FollowingContract
 from tests.storage.reading_contract import ReadingContract
@@ -31,6 +32,9 @@ class Backend:
         store._request_limits = self._limits or store._request_limits
         if self._clock is not None:
             store._clock_us, store._server_us = self._clock, AsyncMock(side_effect=self._clock)
+            measure, clock = store._server_clock.set, self._clock
+            store._server_clock.set = lambda _: measure(clock())  # `open` reads the real server's
+            store._is_clock_bounded = False  # the machine's clock is unused
         return store
 
     def make(self, *, limits=None, clock=None):
@@ -64,7 +68,7 @@ class OnADatabase:
         return Backend(postgres_url, monkeypatch)
 
 
-class TestClient(OnADatabase, CallsContract, ReadingContract, FollowingContract):
+class TestClient(OnADatabase, CallsContract, ClockContract, ReadingContract, FollowingContract):
     pass
 
 
