@@ -103,6 +103,12 @@ def test_two_replacements_beside_a_departure_do_not_wait_for_each_other() -> Non
 
 
 @pytest.mark.long
+def test_a_subscriber_does_not_wait_at_a_lagging_replica_that_is_then_cut_off() -> None:
+    outcome = run_seed(2, theme="followed")
+    assert not outcome.failed, describe_failure(outcome, theme="followed")
+
+
+@pytest.mark.long
 def test_a_node_that_gets_votes_but_no_heartbeats_does_not_keep_a_majority_from_committing() -> None:
     outcome = run_seed(2948)
     assert not outcome.failed, describe_failure(outcome)

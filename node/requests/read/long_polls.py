@@ -156,7 +156,7 @@ class LongPolls:
         if partition in self._stale:
             leader_commit = self._replica.leader_commit(partition)
             if leader_commit > commit:
-                context.refuse(_stale_replica(partition))
+                context.refuse(stale_replica(partition))
                 return
             if leader_commit >= 0:
                 self._stale.discard(partition)
@@ -233,7 +233,7 @@ class LongPolls:
                 watched.current_at = now
             elif now - watched.current_at > CUT_OFF_US:
                 self._stale.add(partition)
-                self._fail_waiters(partition, _stale_replica(partition))
+                self._fail_waiters(partition, stale_replica(partition))
             watched.leader_commit = max(watched.leader_commit, leader_commit)
 
     def _fail_waiters(self, partition: int, error: AllsourceError) -> None:
@@ -276,7 +276,8 @@ class _PolledPartition:
         """When this replica was last up to date."""
 
 
-def _stale_replica(partition: int) -> Unavailable:
+def stale_replica(partition: int) -> Unavailable:
+    """The error that sends a long poll to another replica."""
     return Unavailable(f"this node is not receiving updates for {_named(partition)}", reason=STALE_REPLICA)
 
 

@@ -59,7 +59,7 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, ReadContext, RequestSource, Stage
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.read.cold import CallSoon, ColdReads
-from allsource.node.requests.read.long_polls import BYTES_MAX, LongPolls
+from allsource.node.requests.read.long_polls import BYTES_MAX, LongPolls, stale_replica
 from allsource.node.requests.read.pages import Found, Pages
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -342,7 +342,8 @@ class Reads:
             so_far = Continuation()
         bound = max(bound, self._replica.commit_index(context.partition)) if is_scavenged else bound
         if is_scavenged and self._may_lack_token(context, bound):
-            self._leave_to_leader(context)
+            context.local = False  # only the leader can answer
+            self._retry(context)
             return False
         answer: Answer | AllsourceError
         try:
@@ -402,7 +403,8 @@ class Reads:
                 self.long_polls.wait(context, bound, passed_over=resumed != request)
                 return
         elif self._may_lack_erasure(context, answer):
-            self._leave_to_leader(context)
+            # Not forwarded: if this node is then cut off, the poll would wait for its whole timeout.
+            context.refuse(stale_replica(context.partition))
             return
         self._respond(context, answer)
 
@@ -419,10 +421,6 @@ class Reads:
             return False
         partition = context.partition
         return self._replica.leader_commit(partition) > self._replica.commit_index(partition)
-
-    def _leave_to_leader(self, context: ReadContext) -> None:
-        context.local = False
-        self._retry(context)
 
     def _searches_on(self, context: ReadContext, page: FoundPage) -> bool:
         """Advance a restricted search past an empty page, which would tell the user where the events of

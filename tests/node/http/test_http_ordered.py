@@ -125,7 +125,7 @@ async def test_a_subscription_outlasts_its_nodes_replica(
     http, client, prefix, ordered, monkeypatch
 ) -> None:
     def refuse(self, context, *_, **__):
-        context.refuse(long_polls._stale_replica(context.partition))
+        context.refuse(long_polls.stale_replica(context.partition))
 
     monkeypatch.setattr(long_polls.LongPolls, "wait", refuse)
     ask = feed.ServiceFeed._ask

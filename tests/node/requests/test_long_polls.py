@@ -274,14 +274,15 @@ def test_a_stalled_replica_accepts_no_long_polls_until_it_has_caught_up(log: Log
     assert ask(log, stream("a", 3)) == []
 
 
-def test_a_replica_that_knows_of_newer_commits_leaves_its_events_to_the_leader(log: Log) -> None:
-    """Those commits may have erased the events."""
+def test_a_replica_that_knows_of_newer_commits_leaves_its_events_to_other_replicas(log: Log) -> None:
+    """Those commits may have erased the events. A forwarded poll would stall if the node were cut off."""
     woken = ask(log, stream("a", 3))
     log.append(("a", 1))
     log.core.told = log.index + 1
     commit(log)
-    assert woken == ask(log, stream("a", 2)) == []
-    assert [context.local for context in log.retried] == [False, False]
+    refusals = woken + ask(log, stream("a", 2))
+    assert [error.details["reason"] for error in refusals] == [module.STALE_REPLICA] * 2
+    assert log.retried == []
     assert numbers(ask(log, stream("a", 3)._replace(waits=False))) == [4]  # a local read may be stale
     for told in (log.index, -1):  # it has caught up, or hears no leader
         log.core.told = told
