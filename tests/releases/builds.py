@@ -51,8 +51,10 @@ RELEASE_0_10 = "4ab2e036"
 """The first release that has schedules, and the last that keeps the replicas of a lost node."""
 RELEASE_0_11 = "e31815ed"
 """The first release that replaces the replicas of a lost node."""
-PREVIOUS = "13071a7d"
-"""Release 0.12, the only one whose nodes and programs work beside today's."""
+RELEASE_0_12 = "13071a7d"
+"""The last release whose timers lack the labels of their append, and whose read models ignore erasures."""
+PREVIOUS = "a53fe8b2"
+"""Release 0.13, the only one whose nodes and programs work beside today's."""
 RELEASES = (
     FORMAT_1,
     FORMAT_2,
@@ -65,6 +67,7 @@ RELEASES = (
     RELEASE_0_9,
     RELEASE_0_10,
     RELEASE_0_11,
+    RELEASE_0_12,
     PREVIOUS,
 )
 WITH_EXPORTS = RELEASES[RELEASES.index(FORMAT_2) :]
@@ -79,6 +82,8 @@ WITH_DATABASE = RELEASES[RELEASES.index(RELEASE_0_7) :]
 """The releases whose client runs on one database."""
 WITH_CORDONS = RELEASES[RELEASES.index(RELEASE_0_8) :]
 """The releases that have cordons, and keep deleted events for the next backup."""
+WITH_NAMESPACES = RELEASES[RELEASES.index(RELEASE_0_12) + 1 :]
+"""The releases that have namespaces and receipts, and tell their checkpoints of erasures."""
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(__file__).with_name("programs")

@@ -31,6 +31,12 @@ Since release 0.8, it also holds:
     operated/NODE/, operated/backup/     three nodes, of which one is cordoned, and their backup. A stream
                                          was written and deleted after that backup.
 
+Since release 0.13, it also holds:
+
+    team/NODE/     a node with a namespace (`programs/write_team.py`). A label was erased after its
+                   checkpoint.
+    team.json      that erasure's receipt, and the namespace's size
+
 Since release 0.2, `archives/copies/COMMIT.tar.xz` holds the exports and backups of single nodes:
 
     plain.json                           what the release read from a node (`programs/write_store.py`)
@@ -63,6 +69,7 @@ from tests.releases.builds import (
     WITH_CORDONS,
     WITH_DATABASE,
     WITH_EXPORTS,
+    WITH_NAMESPACES,
     WITH_TABLES,
     Build,
     build_of,
@@ -74,6 +81,7 @@ from tests.releases.stores import (
     DELETED,
     SETTINGS,
     UNACKNOWLEDGED,
+    config_with_namespace,
     config_with_users,
     reach,
     unpack,
@@ -107,6 +115,8 @@ async def make(build: Build, out: Path) -> None:
         make_database(build, out)
     if build.commit in WITH_CORDONS:
         await make_operated(build, out / "operated")
+    if build.commit in WITH_NAMESPACES:
+        await make_team(build, out)
 
 
 async def make_copies(build: Build, out: Path) -> None:
@@ -143,6 +153,24 @@ async def make_operated(build: Build, out: Path) -> None:
             cluster.kill()
         for name in (*CLUSTERS[3], "backup"):
             shutil.move(Path(scratch, name), out / name)
+
+
+async def make_team(build: Build, out: Path) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        config = config_with_namespace(Path(scratch))
+        async with build.running(config) as cluster:
+            build.run(PROGRAMS / "write_team.py", *reach(cluster.settings)[1:])
+            build.allsource("checkpoint", "create", "backup", "--config", config)
+            line = [*build.command, "erase", "--label", "customer:1", "--yes", "--wait", "--json"]
+            erased = await asyncio.to_thread(  # it fails, because the checkpoint has the data
+                subprocess.run, [*line, "--config", config], capture_output=True, check=False
+            )
+            await asyncio.sleep(10)  # for the node to tell its checkpoint, and to report the size
+            (shop,) = json.loads(build.allsource("status", "--json", "--config", config))["namespaces"]
+            found = {"erasure": json.loads(erased.stdout), "size_bytes": shop["size_bytes"]}
+            (out / "team.json").write_text(json.dumps(found))
+            cluster.kill()
+        shutil.move(cluster.settings.nodes[0].data_dir, out / "team" / CLUSTERS[1][0])
 
 
 def make_database(build: Build, out: Path) -> None:

@@ -140,6 +140,12 @@ def config_with_users(directory: Path) -> Path:
     return write_config(directory, CLUSTERS[1], **SETTINGS, auth={"users_file": str(users_file)})
 
 
+def config_with_namespace(directory: Path) -> Path:
+    """The config file of one node, with a namespace for the streams `shop-*`."""
+    users_file = write_users(directory / "users.yaml", {"namespace": "shop", "prefixes": ["shop-"]})
+    return write_config(directory, CLUSTERS[1], **SETTINGS, auth={"users_file": str(users_file)})
+
+
 def reach(settings: Settings) -> tuple[str, str, str]:
     """The repository URL, the address and the client secret of a cluster of one node."""
     (node,), secret = settings.nodes, settings.client_secret
