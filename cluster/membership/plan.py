@@ -72,13 +72,6 @@ class ChangePlan:
     addresses: tuple[AddressChange, ...] = ()
     unfinished: tuple[Unfinished, ...] = ()
 
-    @property
-    def changes_nothing(self) -> bool:
-        """Whether the members, addresses, replicas and leader counts all stay the same."""
-        numbers = [*self.keeps.values(), *self.prefers.values()]
-        differs = self.joins or self.leaves or self.moves or self.addresses
-        return not differs and all(was == now for was, now in numbers)
-
 
 def difference(before: ClusterMap, after: ClusterMap, holders: Holders | None = None) -> ChangePlan:
     """What is to be done to reach `after`. A partition that `holders` lacks is where `before` says."""

@@ -1,17 +1,16 @@
-"""A latency histogram: recording costs one addition, and any quantile is accurate to 6 %.
+"""A latency histogram: recording costs one addition, and each bucket is accurate to 6 %.
 
 It is log-linear, like HdrHistogram. Values are whole nanoseconds, and each power of two has 16 equal
 buckets, so a bucket is at most 1/16 as wide as its values. Below 32 ns each value has its own bucket.
 Durations above about 73 minutes go into the last bucket; the sum, minimum and maximum stay exact.
 
-It supports one writer and any number of readers. A reader copies the counts in one step, so the count,
-quantiles and cumulative counts are consistent. During a write, the sum, minimum and maximum may be off by
-one record.
+It supports one writer and any number of readers. A reader copies the counts in one step, so the count
+and the cumulative counts are consistent. During a write, the sum, minimum and maximum may be off by one
+record.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 
 _SUB_BITS = 4
@@ -100,23 +99,6 @@ class Histogram:
         """The average duration; None if there is none."""
         count = self.count
         return self._sum_ns / count / 1e9 if count else None
-
-    def quantile(self, q: float) -> float | None:
-        """The `q`-quantile (0 to 1), or None if the histogram is empty.
-
-        The result is up to 6 % too high, never too low, and never above the maximum.
-        """
-        counts = self._counts.copy()
-        total = sum(counts)
-        if not total or self._max_ns == _NONE_MAX:
-            return None
-        wanted, seen = max(1, math.ceil(q * total)), 0
-        for bucket, count in enumerate(counts):
-            seen += count
-            if seen >= wanted:
-                last = bucket == _BUCKETS - 1
-                return (self._max_ns if last else min(bucket_end(bucket) - 1, self._max_ns)) / 1e9
-        raise AssertionError("the buckets do not add up to the total")
 
     def cumulative(self, edges_ns: Iterable[int]) -> list[int]:
         """For each edge (ascending, each the end of a bucket), how many durations were shorter."""

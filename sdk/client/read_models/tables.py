@@ -121,15 +121,6 @@ class RebuildableTable(Table, Protocol):
         ...
 
 
-class ProbedTable(Protocol):
-    """What a `Table` may offer in addition, so that a consumer waits out an outage (`outages`)."""
-
-    async def probe_database(self) -> object:
-        """Run a trivial query, and return a value that changes when the database restarts. Raises if the
-        database accepts no writes, and `InvalidRequest` if waiting cannot help."""
-        ...
-
-
 class TableRows:
     """What a member and a built-in table share, beyond the table's public methods."""
 
@@ -255,7 +246,8 @@ class SqlTable:
         self._sql_rows = TableRows(driver, creates_at_first_use=creates_at_first_use)
 
     async def probe_database(self) -> object:
-        """See `ProbedTable`."""
+        """Run a trivial query, and return a value that changes when the database restarts. Raises if the
+        database accepts no writes, and `InvalidRequest` if waiting cannot help."""
         if rows_of(self) is None:
             return None
         try:
@@ -388,7 +380,7 @@ class SqliteTable(SqlTable):
         )
 
     async def probe_database(self) -> object:
-        """See `ProbedTable`. An open connection to SQLite has no outages."""
+        """An open connection to SQLite has no outages."""
         return None
 
 
@@ -415,8 +407,7 @@ class PostgresTable(SqlTable):
             self._sql_rows.check_advance(context, part, await self._sql_driver.send(connection, statement))
 
     async def probe_database(self) -> object:
-        """See `ProbedTable`. A single connection in place of a pool cannot reconnect, so nothing waits for
-        it."""
+        """A single connection in place of a pool cannot reconnect, so nothing waits for it."""
         if not hasattr(self._pool, "acquire"):
             return None
         if getattr(self._pool, "is_closing", bool)():

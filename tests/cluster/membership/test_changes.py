@@ -241,8 +241,8 @@ def test_a_plan_says_which_replicas_go_where() -> None:
     assert plan.keeps == {"n1": (32, 0), "n2": (32, 32), "n3": (32, 32), "n4": (0, 32)}
     assert [move.sender for move in plan.moves] == [before.nodes_of(p)[0] for p in range(32)]
     assert all(move.instead_of == "n1" for move in plan.moves)
-    assert difference(before, before).changes_nothing
-    assert not plan.changes_nothing
+    same = difference(before, before)
+    assert not any((same.joins, same.leaves, same.moves, same.addresses))
 
 
 def test_a_replacement_without_a_zone_keeps_that_of_its_member() -> None:

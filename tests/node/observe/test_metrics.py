@@ -58,7 +58,7 @@ def test_nothing_recorded(metrics: LockFreeMetrics) -> None:
     assert metrics.max_query_latency() is None
     assert metrics.throughput_per_sec() == 0.0, "and no division by the zero seconds so far"
     assert metrics.uptime() == 0.0
-    assert metrics.histogram(names.COMMIT).quantile(0.5) is None
+    assert metrics.histogram(names.COMMIT).count == 0
     assert metrics.counter("anything") == 0
 
 
@@ -244,21 +244,9 @@ def test_every_duration_is_in_its_bucket(ns: int) -> None:
     assert bucket_end(bucket) - start <= max(1, ns / 16)
 
 
-@given(st.lists(st.floats(0, 5000), min_size=1, max_size=60), st.floats(0, 1))
-def test_quantiles_are_never_too_short_and_at_most_six_percent_too_long(
-    values: list[float], q: float
-) -> None:
-    histogram = Histogram()
-    for value in values:
-        histogram.record(value)
-    rank = max(1, -int(-(q * len(values)) // 1))
-    true = int(sorted(values)[rank - 1] * 1e9) / 1e9
-    answer = histogram.quantile(q)
-    assert answer is not None
-    if true < 4000:
-        assert true <= answer <= max(true * (1 + 1 / 16), true + 2e-9)
-    assert answer <= int(max(values) * 1e9) / 1e9
-    assert histogram.count == len(values)
+@given(st.integers(0, 4000 * 10**9))
+def test_a_bucket_ends_at_most_six_percent_after_its_durations(ns: int) -> None:
+    assert ns < bucket_end(bucket_of(ns)) <= ns + ns // 16 + 1
 
 
 @given(st.lists(st.integers(0, 1 << 43)), st.integers(6, 41))
@@ -285,7 +273,7 @@ def test_adding_histograms_equals_recording_into_one() -> None:
         total.add(part)
     for figure in ("count", "sum", "min", "max", "mean"):
         assert getattr(total, figure) == getattr(whole, figure), f"replay: random.Random({seed})"
-    assert total.quantile(0.99) == whole.quantile(0.99)
+    assert total.counts() == whole.counts()
 
 
 def test_implausible_durations_break_nothing() -> None:
@@ -293,4 +281,4 @@ def test_implausible_durations_break_nothing() -> None:
     histogram.record(-1.0)
     histogram.record(1e7)
     assert (histogram.count, histogram.min, histogram.max) == (2, 0.0, 1e7)
-    assert histogram.quantile(1.0) == 1e7
+    assert histogram.counts()[-1] == 1

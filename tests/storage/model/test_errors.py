@@ -76,7 +76,9 @@ def test_only_rejections_are_definite(cls: type[AllsourceError]) -> None:
 @pytest.mark.parametrize("cls", FAMILY, ids=lambda cls: cls.__name__)
 def test_the_wire_keeps_class_message_and_details(cls: type[AllsourceError]) -> None:
     error = SAMPLES.get(cls) or cls("what happened; what to do", limit=5, owner=None)
-    back = AllsourceError.from_wire(msgpack.unpackb(msgpack.packb(error.to_wire())))
+    back = AllsourceError.from_wire(
+        msgpack.unpackb(msgpack.packb([error.code, error.message, error.details]))
+    )
     assert type(back) is cls
     assert (back.message, back.details, str(back)) == (error.message, error.details, error.message)
 
