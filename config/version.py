@@ -9,7 +9,7 @@ import re
 
 VERSION = "0.14.0"
 
-PREVIOUS_RELEASE = (0, 12)
+PREVIOUS_RELEASE = (0, 13)
 """The oldest release whose nodes this version works with."""
 
 

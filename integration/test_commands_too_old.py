@@ -10,13 +10,13 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.status import NodeTooOld
 from allsource.config.version import too_old
 from integration.harness import Clusters, ask
-from tests.releases.builds import PREVIOUS, RELEASE_0_11, build_of
+from tests.releases.builds import PREVIOUS, RELEASE_0_12, build_of
 from tests.support.checkpoint_commands import allsource
 
 pytestmark = pytest.mark.tooling
 
 
-@pytest.mark.parametrize("commit", [RELEASE_0_11, PREVIOUS], ids=["0.11", "previous"])
+@pytest.mark.parametrize("commit", [RELEASE_0_12, PREVIOUS], ids=["0.12", "previous"])
 async def test_only_the_previous_release_is_served(clusters: Clusters, tmp_path: Path, commit: str) -> None:
     cluster = await clusters.adopt(clusters.config(1, partitions=1))
     build_of(commit).put_into(cluster)
@@ -34,7 +34,8 @@ async def test_only_the_previous_release_is_served(clusters: Clusters, tmp_path:
             assert done.returncode == 0, done.stderr
         else:
             assert done.returncode == 1, words
-            assert too_old("n1", version) in done.stderr
+            # Such a node names its version only over HTTP.
+            assert too_old("n1", version) in done.stderr or too_old("n1", None) in done.stderr
             assert not done.stdout
     if commit != PREVIOUS:
         async with ClusterProcess(cluster.config, nodes={}) as running:  # as `drill` and `bench` see it

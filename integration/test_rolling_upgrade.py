@@ -30,7 +30,7 @@ from integration.harness import (
     faults,
     written_to,
 )
-from tests.releases.builds import FORMAT_3, PREVIOUS, PROGRAMS, RELEASE_0_11, Build, build_of, upgrade
+from tests.releases.builds import FORMAT_3, PREVIOUS, PROGRAMS, RELEASE_0_12, Build, build_of, upgrade
 from tests.support.checkpoint_commands import allsource
 
 pytestmark = pytest.mark.tooling
@@ -110,7 +110,7 @@ async def test_a_cluster_with_deletions_is_upgraded_and_rolled_back_node_by_node
             assert await writers.all_accept(writers.now(), PATIENCE_S) == []
             await progress()
 
-        for install, version in ((upgrade, VERSION), (release.put_into, "0.12.0")):
+        for install, version in ((upgrade, VERSION), (release.put_into, "0.13.0")):
             for node_id in cluster.ids:
                 assert await end(cluster, node_id) == 0
                 install(cluster, node_id)
@@ -125,38 +125,30 @@ async def test_a_cluster_with_deletions_is_upgraded_and_rolled_back_node_by_node
     assert await what_remains(cluster) == {((8, None), (9, 2))}
 
 
-async def test_http_callers_that_send_the_client_secret_outlast_the_upgrade_of_a_cluster_without_users(
+async def test_nodes_of_both_releases_forward_http_requests_to_each_other(
     clusters: Clusters, release: Build
 ) -> None:
     cluster = await clusters.adopt(clusters.config(3, partitions=3, insecure=False))
-    release.put_into(cluster)
+    release.put_into(cluster, "n1", "n3")
     await cluster.start_all()
     secret = {"Authorization": f"Bearer {CLIENT_SECRET}"}
     async with httpx.AsyncClient(headers=secret, timeout=PATIENCE_S, trust_env=False) as http:
-        for count, upgraded in enumerate(cluster.ids, 1):
-            assert await end(cluster, upgraded) == 0
-            upgrade(cluster, upgraded)
-            cluster.start(upgraded)
-            await cluster.settled()
-            for node_id, other in zip(cluster.ids, [*cluster.ids[1:], "n1"], strict=True):
-                url = partial(cluster.url, node_id)
-                (await http.post(url("/v1/streams/a/events"), json=append_body("x"))).raise_for_status()
-                (await http.get(url("/metrics"))).raise_for_status()
-                joined = await http.post(url("/v1/groups/g/members"), json={})
-                member = f"/v1/groups/g/members/{joined.raise_for_status().json()['member']}"
-                (await http.delete(cluster.url(other, member))).raise_for_status()  # it is forwarded
-                anonymous = await http.send(httpx.Request("GET", url("/v1/streams/a/events")))
-                assert anonymous.status_code == (401 if node_id in cluster.ids[:count] else 200)
-            await asyncio.to_thread(release.allsource, "status", "--security", "--config", cluster.config)
+        for node_id, other in (("n1", "n2"), ("n2", "n3")):
+            url = partial(cluster.url, node_id)
+            (await http.post(url("/v1/streams/a/events"), json=append_body("x"))).raise_for_status()
+            joined = await http.post(url("/v1/groups/g/members"), json={})
+            member = f"/v1/groups/g/members/{joined.raise_for_status().json()['member']}"
+            (await http.delete(cluster.url(other, member))).raise_for_status()
+    await asyncio.to_thread(release.allsource, "status", "--security", "--config", cluster.config)
 
 
 @pytest.mark.parametrize(
     ("commit", "advice"),
     [
-        (RELEASE_0_11, {"n1": "stop all nodes", "n2": "stop all nodes"}),
+        (RELEASE_0_12, {"n1": "stop all nodes", "n2": "stop all nodes"}),
         (FORMAT_3, {"n1": "upgrade the older side", "n2": "on all nodes at once"}),
     ],
-    ids=["0.11", "0.3"],
+    ids=["0.12", "0.3"],
 )
 async def test_an_older_cluster_refuses_a_rolling_upgrade_and_is_upgraded_after_a_stop(
     clusters: Clusters, commit: str, advice: dict[str, str], tmp_path: Path

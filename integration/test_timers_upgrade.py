@@ -16,7 +16,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, NewEvent, Timer, TimerFired
 from allsource.storage.appending.outputs import batch_handler
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, wait_for
-from tests.releases.builds import FORMAT_4, PREVIOUS, build_of, upgrade
+from tests.releases.builds import FORMAT_4, RELEASE_0_12, build_of, upgrade
 from tests.support.checkpoint_commands import allsource
 
 pytestmark = pytest.mark.tooling
@@ -121,7 +121,7 @@ async def test_a_longer_batch_knows_the_timers_that_were_pending_at_the_upgrade(
         with batch_handler(), HandlerCall("g", 0, [Event("in", 1, 0, 1, 1, bytes(16), "In", b"", b"", 0)]):
             await client.append("order", [], timers=old)
         """,
-        PREVIOUS,
+        RELEASE_0_12,
     )
     await upgraded(cluster)
     async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:

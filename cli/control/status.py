@@ -9,7 +9,6 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from allsource.cluster.membership.health import assessed
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.status import (
     ClusterView,
@@ -35,8 +34,7 @@ class ClusterStatus(ClusterView, frozen=True, kw_only=True):
         `NodeTooOld`."""
         if "node" in value and "partitions" in value and is_too_old(version := value.get("version")):
             raise NodeTooOld(too_old(value["node"], version))
-        status = msgspec.convert(value, cls)
-        return status if status.health else assessed(status)  # the previous release does not send it
+        return msgspec.convert(value, cls)
 
     @property
     def lacking(self) -> int:

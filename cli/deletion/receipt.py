@@ -26,7 +26,6 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     Overloaded,
     Unavailable,
-    UpgradeRequired,
 )
 from allsource.storage.model.printable import pluralize
 
@@ -129,8 +128,6 @@ async def _complete(
             if isinstance(error, InvalidRequest | AccessDenied):  # a repetition would fail too
                 raise
             note(f"allsource: what was erased stays erased, but has no receipt yet; run {again}")
-            if isinstance(error, UpgradeRequired):  # its own message says that nothing was done
-                raise UpgradeRequired("a receipt needs all nodes to be upgraded", **error.details) from None
             raise
 
 

@@ -61,7 +61,6 @@ from allsource.cluster.membership.departure import NOTICE_S
 from allsource.cluster.membership.plan import has_same_placement, is_within
 from allsource.config.load import load_settings
 from allsource.config.schema import CATCH_UP_RATE, Settings
-from allsource.config.version import PREVIOUS_RELEASE, release_of
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.printable import pluralize
 
@@ -479,7 +478,6 @@ def _commit(change: _Change, approved: _Plan) -> int:
             return plan.before.version
         _check_space(change, plan)
         _check_blockers(change, plan)
-        _check_removals_last(plan)
         if needs_approval:
             confirm("Apply this change?")  # outside the event loop, where Ctrl-C would wait for the answer
             approved, needs_approval = plan, False
@@ -519,19 +517,6 @@ def _check_blockers(change: _Change, plan: _Plan) -> None:
             f"nothing was changed: {planned.blockage()}. Start what is down, and repeat this command. If"
             f" {planned.blockers[0]} is lost for good, first run {remove}, and delete it from the file: the"
             " new nodes then take its replicas. With --force, the change is made, and these moves wait"
-        )
-
-
-def _check_removals_last(plan: _Plan) -> None:
-    """A node on an empty disk keeps asking to join. Its removal holds only if it says that it is wiped, and
-    the member that it asks understands. The previous release does neither."""
-    old = [status for status in plan.statuses if release_of(status.version) == PREVIOUS_RELEASE]
-    running = {status.node for status in plan.statuses}
-    wiped = {node.id for status in plan.statuses for node in status.nodes if node.empty_disk}
-    if old and (names := ", ".join(sorted(wiped & running & {*plan.planned.plan.leaves}))):
-        raise click.ClickException(
-            f"nothing was changed: {names} runs on an empty disk, and would join again, because"
-            f" {old[0].node} runs allsource {old[0].version}. Stop {names}, and repeat this command"
         )
 
 

@@ -63,8 +63,6 @@ async def ask_members(web: Web, members: Sequence[NodeView], timeout_s: float) -
 def with_warnings_of_members(view: dict[str, Any], answers: Sequence[MemberView]) -> dict[str, Any]:
     """One node's view, with the warnings of all members, and the reasons not to stop each."""
     status = ClusterStatus.read(view)
-    if "health" not in view:  # the previous release does not send the states
-        view = view | to_builtins(status)
     statuses = [with_expired_members(status, {answer.node: answer.error for answer in answers})]
     for answer in answers:
         with suppress(ValueError):  # no response, or not from a node

@@ -48,10 +48,7 @@ namespaces.add_command(list_)
 )
 @_quota_option
 def add(file: Path, name: str, prefixes: tuple[str, ...], quota: int | None) -> int:
-    """Declare a namespace.
-
-    Upgrade all nodes first: a node of 0.12 rejects a users file that has namespaces.
-    """
+    """Declare a namespace."""
     place, new = users_files_of(file), Namespace(name, tuple(dict.fromkeys(prefixes)), quota or None)
 
     def added(document: UsersDocument) -> UsersDocument:

@@ -1,7 +1,7 @@
 """Works out the state of each node, of each partition and of the cluster, from one node's observations.
 
 Nothing else does: the commands and the console show the result as it is. It depends only on the other
-fields of the status, so a command applies the same function to a status of the previous release.
+fields of the status.
 
 For example, with n3 and n4 down, a partition on n2, n3 and n4 has no quorum. It has no leader either, even
 if the last heartbeat of n3 claimed it. Both nodes are needed, so their state advises only to start them.

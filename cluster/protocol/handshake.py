@@ -75,7 +75,7 @@ from allsource.cluster.protocol.kinds import CLIENT, DATA, PEER, Channel, Kind, 
 from allsource.cluster.protocol.log_formats import FormatCheck, NoFormatCheck
 from allsource.cluster.protocol.origin import EmptyPeer, NoOriginCheck, Origin, OriginCheck
 from allsource.cluster.protocol.payload import malformed, unpack
-from allsource.cluster.protocol.releases import ReleaseCheck
+from allsource.cluster.protocol.releases import check_release
 from allsource.cluster.protocol.user_proof import (
     AccessToken,
     KnownUsers,
@@ -124,7 +124,7 @@ class Welcome:
     compiled: bool | None = None
     """For a peer: whether the acceptor runs compiled code; None if it did not say."""
     profile: Profile | None = None
-    """The acceptor's version, and for a peer its settings. Release 0.12 sends a client none."""
+    """The acceptor's version, and for a peer its settings. None if it is too old to say."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +147,6 @@ class DiallerConfig:
     listens_at: tuple[str, int, int] | None = None
     """A peer's own host, port and HTTP port, so that the acceptor can dial back."""
     formats: FormatCheck = field(default_factory=NoFormatCheck, repr=False, kw_only=True)
-    releases: ReleaseCheck = field(default_factory=ReleaseCheck, repr=False, kw_only=True)
 
     @classmethod
     def client(cls, secret: str, *, cluster_id: str = "", name: str = "") -> DiallerConfig:
@@ -183,7 +182,6 @@ class AcceptorConfig:
     profile: Profile = field(default=Profile(VERSION, 0, {}), kw_only=True)
     """This node's version, and its settings, which only peers are sent."""
     formats: FormatCheck = field(default_factory=NoFormatCheck, repr=False, kw_only=True)
-    releases: ReleaseCheck = field(default_factory=ReleaseCheck, repr=False, kw_only=True)
     log_format: int = field(default=FORMAT, kw_only=True)
     """The newest log format that this node can store, which clients are sent."""
 
@@ -306,8 +304,7 @@ class DiallerHandshake:
                 f"the address of node {config.expected_node} is answered by node {acceptor.node_id}; "
                 "check the addresses in the config file",
             )
-        version = acceptor.profile.version if acceptor.profile else None
-        config.releases.check(acceptor.node_id, peer.start, version)
+        check_release(acceptor.node_id, acceptor.profile.version if acceptor.profile else None)
         # The replica id is checked later: the acceptor must see our origin to learn that it was wiped.
         config.formats.check(acceptor.node_id, peer.start, peer.formats)
         identity = IdentityBody(
@@ -457,7 +454,7 @@ class AcceptorHandshake:
             )
         start = body.peer.start
         check_other(config.identity, body.node_id, start.replica_id)
-        config.releases.check(body.node_id, start, body.version)
+        check_release(body.node_id, body.version)
         config.origins.check_dialler(body.node_id, body.peer.origin)
         foreign = config.memory.refusal_of(body.node_id, start.replica_id)
         if foreign is not None:

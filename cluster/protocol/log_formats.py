@@ -12,9 +12,6 @@ from typing import Any, NamedTuple, Protocol
 
 from allsource.cluster.protocol.incarnations import Start
 
-FORMAT_HEADER = "X-Allsource-Log-Format"
-"""The HTTP header with the format of a node that asks to join. Release 0.12 requires it."""
-
 
 class FormatReport(NamedTuple):
     """The newest log format that a data directory's process could read in one of its starts."""

@@ -30,12 +30,10 @@ from allsource.cluster.consensus.messages import (
     VoteReply,
 )
 from allsource.cluster.consensus.validation import INDEX_MAX
-from allsource.cluster.membership.absence import RepairReport
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.kinds import Kind
 from allsource.cluster.protocol.layout import Layout, exactly, fields_of
 from allsource.cluster.protocol.payload import batch, malformed
-from allsource.config.version import too_old
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt
@@ -91,7 +89,7 @@ _READ_ROUND_REPLY = 8
 
 
 def _layout(number: int, cls: Any, optional: tuple[Any, ...] = ()) -> Layout:
-    """`optional` has the values of the last fields, which the previous release does not send."""
+    """`optional` has the defaults of the last fields, which a sender may omit."""
     fields = fields_of(cls, vars(messages))
     if cls is Append:  # the entries travel as their records
         fields["entries"] = fields.pop("records")
@@ -112,12 +110,6 @@ MESSAGES = (
 )
 BEAT = _layout(Kind.BEAT, Heartbeat, optional=("", b""))
 
-_BEAT_INDEX = {name: index for index, name in enumerate(BEAT.fields, 1)}
-_FOR_NIL = {
-    _BEAT_INDEX[name]: getattr(Heartbeat(0, []), name)
-    for name in ("pausing", "unreached", "sync_wait_us", "voters", "space")
-}
-"""By index, the default that nil stands for. Release 0.12 sends nil in notices and while it is stuck."""
 _BY_CLASS = {layout.cls: layout for layout in MESSAGES}
 _BY_NUMBER = {layout.number: layout for layout in MESSAGES}
 
@@ -249,16 +241,6 @@ def encode_beat(beat: Heartbeat) -> bytes:
 
 
 def decode_beat(frame: list[Any]) -> Heartbeat:
-    """The heartbeat in an unpacked BEAT frame. Raises `ProtocolError`.
-
-    A dialler before 0.13 names no version in the handshake, so a short heartbeat shows that it is too old.
-    """
-    if len(frame) <= BEAT.required:
-        raise ProtocolError("version", too_old("that sent this heartbeat", None))
-    for index, default in _FOR_NIL.items():
-        if frame[index] is None:
-            frame[index] = default
-    if type(repair := frame[_BEAT_INDEX["repair"]]) is list:
-        del repair[len(RepairReport._fields) :]
+    """The heartbeat in an unpacked BEAT frame. Raises `ProtocolError`."""
     beat: Heartbeat = BEAT.read(_with_known_columns(frame, len(GroupStatus._fields)))
     return beat

@@ -15,11 +15,12 @@ from typing import Any
 import pytest
 import yaml
 
+from allsource.config.version import PREVIOUS_RELEASE
 from integration.deploy.chart import CHART, INSECURE, SECURE, chart_of
 from integration.deploy.containers import Network
 from integration.deploy.control_plane import ControlPlane, control_plane
 from integration.deploy.tools import output, wait_for
-from tests.releases.builds import PREVIOUS, RELEASE_0_11
+from tests.releases.builds import PREVIOUS, RELEASE_0_12
 
 NUMBERS = count()
 CHECKED, UNCHECKED = "upgradeCheck.enabled=true", "upgradeCheck.enabled=false"
@@ -248,10 +249,10 @@ def test_the_previous_chart_is_upgraded_and_rolled_back_to(namespace: Namespace)
 
 
 def test_an_older_chart_is_replaced_only_after_its_pods_have_stopped(namespace: Namespace) -> None:
-    output(namespace.helm("install", "allsource", chart_of(RELEASE_0_11), values=INSECURE))
+    output(namespace.helm("install", "allsource", chart_of(RELEASE_0_12), values=INSECURE))
     wait_for(lambda: len(namespace.names("pods")) == 3, "the pods")
     kept = namespace.names("persistentvolumeclaims"), namespace.request("GET", "secrets/allsource")["data"]
-    assert "chart of 0.12 first" in namespace.upgrade().stderr
+    assert "chart of {}.{} first".format(*PREVIOUS_RELEASE) in namespace.upgrade().stderr
     namespace.uninstall()
     namespace.start(*INSECURE)
     assert (

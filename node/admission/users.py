@@ -184,7 +184,7 @@ class Users:
 
 REVOKED = "# Revoked: the certificates of {}. Keep this line."
 """Takes the place of a removed user with certificates, so that no later one of that name accepts
-them. It is a comment because the previous release rejects an unknown key, and would then keep the user."""
+them. Users files have this text, so it must not change."""
 
 
 def revoked_in(text: str) -> set[str]:

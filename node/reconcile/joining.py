@@ -25,17 +25,15 @@ import msgspec
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.protocol.log_formats import FORMAT_HEADER
 from allsource.cluster.sockets.http import connector, first_result, why_no_response
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.admin_key import rejects_secret, signed_headers
 from allsource.storage.concurrency.event_loop import keep_running
-from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES
 from allsource.storage.model.errors import Corrupt
 
 JOIN_PATH = "/v1/cluster/join"
 WIPED_HEADER = "X-Allsource-Wiped"
-"""Not a field of the body, because release 0.12 rejects a body with an unknown field."""
+"""Says that the cluster has had another data directory for the node that asks."""
 TIMEOUT_S = 10.0
 NEXT_S = 2.0
 """How long a request may be unanswered before the next address is asked too."""
@@ -58,18 +56,15 @@ class Joining:
         is_wiped: Callable[[], bool] = lambda: False,
         on_removed: Callable[[str], None] = lambda reason: None,
         certificates: NodeCertificates | None = None,
-        log_format: int = FORMAT_WITH_ARCHIVES,
         previous_secret: str = "",
     ) -> None:
         """`addresses`: the HTTP addresses to ask, as `host:port`. `about`: the request's body.
-        `on_admitted` receives the cluster map once this node has been added. `log_format` is the newest
-        that its store can hold. `previous_secret` is for the members that reject `secret`. `is_wiped`
-        returns whether the cluster has had another directory for this node. `on_removed` receives the
-        reason if the cluster has since removed that member."""
+        `on_admitted` receives the cluster map once this node has been added. `previous_secret` is for the
+        members that reject `secret`. `is_wiped` returns whether the cluster has had another directory for
+        this node. `on_removed` receives the reason if the cluster has since removed that member."""
         self._is_wiped = is_wiped
         self._was_told_wiped = False
         self._on_removed = on_removed
-        self._log_format = log_format
         self._refusals: dict[str, str] = {}
         """By address: the last reason why the request failed."""
         self._needs_replacement: dict[str, bool] = {}
@@ -114,7 +109,6 @@ class Joining:
         try:
             for secret in self._secrets:
                 headers = signed_headers(secret, "POST", JOIN_PATH, self._body)
-                headers[FORMAT_HEADER] = str(self._log_format)
                 if self._was_told_wiped or self._is_wiped():
                     headers[WIPED_HEADER] = "1"
                 async with session.post(

@@ -1,4 +1,4 @@
-"""migration: converts what releases before 0.12 stored, when a store is opened.
+"""migration: converts what releases before 0.13 stored, when a store is opened.
 
 Modules
     format1            converts the log records and metadata values of log format 1 (pure)
@@ -30,6 +30,8 @@ What each release stored differently
     up to 0.8   deletion records without an author         `model.deletion.deletions`
                 needed erasures listed as superseded       `postgres.deleting`
     0.8         a backup's time by the node's clock        `node.replica.last_backup`
+    up to 0.12  timers without the labels of their append  `model.timer_state.timer_labels`
+                groups that have passed over notices       `model.stream_names.groups`
 
     A directory that 0.12 or an earlier release migrated may hold an empty file MIGRATED, which is ignored.
     `tests/releases` opens the stores, backups and exports of every release.

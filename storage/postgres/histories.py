@@ -126,6 +126,7 @@ class RecordedFork(msgspec.Struct, frozen=True):
     history: int
     ends: tuple[int, ...]
     is_from_dump: bool = False
+    """Only release 0.13 reads it."""
     is_restart: bool = False
     """Whether the server had stopped cleanly."""
 

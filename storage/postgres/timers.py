@@ -87,7 +87,7 @@ async def _by_append(
     fetch: Fetch, partition: int, stream: str, lacking: tuple[str, ...] = ()
 ) -> AsyncIterator[tuple[Place, list[StoredTimer], list[_Part], bool]]:
     """`by_append`, with the stream's parts in each append, and whether these may be of another append:
-    releases up to 0.12 gave an append without events the place of the partition's next append."""
+    an append without events from before 0.13 has the place of the partition's next append."""
     for content, position, changed_us in await fetch(_WITH_TIME, stream):
         record = timers_in(content)
         for (set_at, ordinal), timers in by_append(record, Place(position, 0), lacking=lacking).items():

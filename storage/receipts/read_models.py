@@ -79,7 +79,7 @@ async def _problem_of(store: ReceiptStore, group: str, progress: ErasureProgress
     match progress:
         case "unaware":
             step = f"upgrade its workers and let them run, or {_REBUILD}"
-            return "a worker has passed over a notice, as those of 0.12 do", step
+            return "a worker has passed over a notice, as those before 0.13 did", step
         case "parked":
             step = f"give it a working on_erased function, and run `allsource groups replay {quote(group)}`"
             return "it has parked a notice", step

@@ -39,7 +39,7 @@ from allsource.config.schema import AuthSettings, StorageSettings
 from allsource.config.sign_in import is_sign_in_token
 from allsource.config.version import VERSION
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_SYNC_FAILED
-from tests.support.status import completed
+from tests.support.status import with_states
 
 CONFIG = Path(__file__).parents[2] / DEFAULT_CONFIG
 IDS = ("n1", "n2", "n3")
@@ -245,7 +245,7 @@ async def answering(node: str, pid: int, asked: list[str], founding_id: str = ""
         addresses = dict.fromkeys(("address", "http_address"), "127.0.0.1:1")
         one = {"id": node, "state": "up", "yields": False, "damaged": [], "incarnation": 1, **addresses}
         own = {"node": node, "pid": pid, "version": VERSION}
-        return web.json_response(completed({**own, "nodes": [one], **named}))
+        return web.json_response(with_states({**own, "nodes": [one], **named}))
 
     app = web.Application()
     app.router.add_get("/health/ready", ready)
@@ -272,7 +272,7 @@ async def test_a_member_that_the_file_does_not_list_is_polled_until_it_leaves() 
         ]
         facts = dict.fromkeys(("cluster", "storage", "durability", "durability_means"), "x")
         view = {**facts, "node": one.id, "pid": 1, "nodes": members, "map_version": 2}
-        one.status = ClusterStatus.read(completed(view))
+        one.status = ClusterStatus.read(with_states(view))
         others = Unlaunched([one], PLAIN)
         watching = asyncio.create_task(others.watch())
         await until(lambda: any(sample.is_ready for sample in others.samples), TIMEOUT_S, "n4 to be seen")
@@ -437,7 +437,7 @@ def test_suggested_member_commands_name_the_config_file() -> None:
     addresses = {"address": "127.0.0.1:7101", "http_address": "127.0.0.1:8101"}
     facts = dict.fromkeys(("node", "cluster", "storage", "durability", "durability_means"), "x")
     here.status = ClusterStatus.read(
-        completed({**facts, "pid": 1, "nodes": [{**node, **addresses} for node in nodes]})
+        with_states({**facts, "pid": 1, "nodes": [{**node, **addresses} for node in nodes]})
     )
     assert unlaunched([here], file).endswith("cluster remove n4 --config 'my clusters/one.yaml'")
     (hint,) = [one for one in welcome(load_settings(CONFIG), file, 1.0, IDS) if " status " in one]

@@ -49,7 +49,7 @@ from allsource.node.observe.audit import Audit
 from allsource.node.replica.space_status import space_view
 from allsource.storage.model.errors import MapChanged
 from tests.cluster.membership import layouts
-from tests.support.status import completed
+from tests.support.status import with_states
 from tests.toy_service import ToyService
 
 EXAMPLE = Path(__file__).parents[2] / DEFAULT_CONFIG
@@ -186,7 +186,7 @@ def describe(
             if is_moving
         ],
     }
-    return completed(view)
+    return with_states(view)
 
 
 @pytest.fixture
@@ -287,9 +287,9 @@ def test_a_cluster_is_not_called_empty_without_a_replica_of_every_partition(thre
     view = describe(three)
     for partition in view["partitions"]:
         partition["last_position"] = 0
-    assert is_empty([ClusterStatus.read(view)])
+    assert is_empty([ClusterStatus.read(with_states(view))])
     view["partitions"][3]["replicas"] = ["n2"]
-    assert not is_empty([ClusterStatus.read(view)])
+    assert not is_empty([ClusterStatus.read(with_states(view))])
     assert not is_empty([])
 
 
@@ -579,11 +579,11 @@ def test_a_change_is_done_when_all_nodes_apply_it_and_lead_as_planned(three: Clu
 
     off_preferred_leader = describe(three)
     off_preferred_leader["partitions"][7]["owner"] = "n3"
-    found = progress([ClusterStatus.read(off_preferred_leader)])
+    found = progress([ClusterStatus.read(with_states(off_preferred_leader))])
     assert found is not None
     assert progress_line(found) == "1 partition is returning to the preferred leader"
     off_preferred_leader["nodes"][1]["state"] = "suspect"  # transient: it will lead
-    found = progress([ClusterStatus.read(off_preferred_leader)])
+    found = progress([ClusterStatus.read(with_states(off_preferred_leader))])
     assert found is not None
     assert not found.is_done
     found = progress([ClusterStatus.read(describe(three, {"n2"}))])  # which cannot lead what it should
@@ -599,7 +599,7 @@ def test_no_command_waits_for_a_lost_member_to_join(three: ClusterMap) -> None:
     view = describe(changes.lose(three, "n3"), {"n3"})
     for lost in (False, True):
         view["nodes"][2]["lost"] = lost
-        now = progress([ClusterStatus.read(view)])
+        now = progress([ClusterStatus.read(with_states(view))])
         assert (now.is_done, now.awaited) == (lost, [] if lost else ["n3"])
 
 
@@ -631,7 +631,7 @@ def test_status_shows_the_progress_of_the_node_that_has_seen_most(three: Cluster
             "moves": [move | state | amounts],
         }
         return ClusterStatus.read(
-            completed({**describe(three, node=node), "moves": [move], "rebalance": rebalance})
+            with_states({**describe(three, node=node), "moves": [move], "rebalance": rebalance})
         )
 
     line = progress_line(progress([status("n1", 10), status("n2", 40)]))
@@ -664,7 +664,7 @@ def test_status_advises_no_removal_of_a_node_that_a_quorum_may_need(three: Clust
     catching_up = [{"node": "n3", "missing_entries": None}]
     view["moves"] = [{"partition": 1, "voters": ["n1"], "wanted": ["n3"], "catching_up": catching_up}]
     view["partitions"][0]["owner"] = "n1" if has_quorum else None
-    status = ClusterStatus.read(completed(view))
+    status = ClusterStatus.read(with_states(view))
     lines = [*warning_lines(status), *missing_replicas(progress([status]))]
     assert sum("--dead" in line for line in lines) == (2 if has_quorum else 0)
 
@@ -682,7 +682,7 @@ def test_a_cordon_waits_beside_a_blocked_move_only_for_leaders_that_can_move(
     move = {"partition": 1, "leader": "n2", "holders": ["n1", "n2"], "wanted": ["n1", "n2", "n3"]}
     amounts = {"progress": 0, "bytes_total": 0, "bytes_left": 0}
     view["rebalance"] = {"moves": [{**move, **amounts, "state": "blocked", "blocked_by": "no space"}]}
-    assert progress([ClusterStatus.read(view)]).waits_only_for_blocked_moves == ends
+    assert progress([ClusterStatus.read(with_states(view))]).waits_only_for_blocked_moves == ends
 
 
 def test_status_says_why_moves_wait(three: ClusterMap) -> None:
@@ -702,7 +702,7 @@ def test_an_outage_is_reported_first(three: ClusterMap) -> None:
     for one in lost["partitions"]:
         one["owner"] = None if one["partition"] < 30 else "n2"  # the last known leader
     lost["nodes"][0]["damaged"] = [4]
-    found = progress([ClusterStatus.read(lost)])
+    found = progress([ClusterStatus.read(with_states(lost))])
     assert found is not None
     said = head(found).partition("; ")[2]
     assert said == (
@@ -721,7 +721,7 @@ def test_status_names_full_disks_and_the_partitions_that_reject_events(
     seen = describe(three)
     for node in seen["nodes"][:full]:
         node["yields"] = True
-    found = progress([ClusterStatus.read(seen)])
+    found = progress([ClusterStatus.read(with_states(seen))])
     assert found is not None
     assert "n1 has a full disk" in head(found)
     assert ("32 partitions (0-31)" in head(found)) == (full == 3)
@@ -768,6 +768,7 @@ def test_check_tells_an_outage_from_a_degraded_cluster(
     view = describe(toy.map, {"n3"} if "state" in fields else ())  # the others lead in place of n3
     for node in view["nodes"][3 - changed :]:
         node.update(fields)
+    view = with_states(view)
 
     async def fetch(*_: object) -> tuple[dict[str, Any], None]:
         return view, None
@@ -856,6 +857,6 @@ def test_a_leaderless_partition_with_only_new_replicas_has_no_data(three: Cluste
     view = describe(changes.lose(changes.lose(three, "n2"), "n3"))
     view["partitions"][4].update(owner=None, wanted=["n2", "n3"])
     view["partitions"][5].update(owner=None)
-    now = progress([ClusterStatus.read(view)])
+    now = progress([ClusterStatus.read(with_states(view))])
     assert now is not None
     assert (now.without_copy, now.is_done) == ([4], False)

@@ -18,7 +18,7 @@ from allsource.cli.launch.overview import ChildState, NodeSample, Overview, Rate
 from allsource.cli.launch.table import draw
 from allsource.cli.numbers import duration, size
 from allsource.cluster.membership.status import CatchingUp, MoveView
-from tests.support.status import completed
+from tests.support.status import with_states
 
 GIB = 1 << 30
 
@@ -68,7 +68,7 @@ def status(
         "nodes": nodes,
         "partitions": partitions,
     }
-    return ClusterStatus.read(completed(view))
+    return ClusterStatus.read(with_states(view))
 
 
 def seen(number: int, **changed: Any) -> NodeSample:

@@ -5,16 +5,15 @@ from dataclasses import replace
 
 import pytest
 
-from allsource import Client, ConnectionRefused, NewEvent, Overloaded
+from allsource import Client, ConnectionRefused, NewEvent
 from allsource.cli.control.cluster import ClusterProcess
-from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
+from allsource.cluster.protocol.handshake_frames import Profile
 from allsource.config.load import load_settings
-from allsource.config.version import too_old
+from allsource.config.version import VERSION, too_old
 from tests.client.fake_node import SECRET
 from tests.node.users import token_of
-from tests.releases.builds import PREVIOUS, RELEASE_0_11, build_of
+from tests.releases.builds import PREVIOUS, RELEASE_0_12, build_of
 from tests.releases.stores import config_with_users, reach
-from tests.toy_service import ToyService
 from tests.waiting import until
 
 
@@ -32,12 +31,12 @@ async def clients_of(commit, directory):
 
 @pytest.mark.process
 async def test_a_node_before_the_previous_release_is_refused(tmp_path):
-    async with clients_of(RELEASE_0_11, tmp_path) as clients:
+    async with clients_of(RELEASE_0_12, tmp_path) as clients:
         for client in clients:
             with pytest.raises(ConnectionRefused) as refused:
                 await client.open()
             assert refused.value.details == {"reason": "version"}
-            assert too_old("a", "0.11.0") in refused.value.message
+            assert too_old("a", None) in refused.value.message
 
 
 @pytest.mark.process
@@ -49,15 +48,9 @@ async def test_every_user_connects_to_a_later_node(commit, tmp_path):
                 await client.append("branch-1", NewEvent.json("T"))
 
 
-def report_version(node, status, monkeypatch):
-    """Make the node name no version in its handshake, as 0.12 does, and give this response instead."""
-    config = replace(node.acceptor(), profile=None)
+def report_version(node, version, monkeypatch):
+    config = replace(node.acceptor(), profile=Profile(version, 0, {}))
     monkeypatch.setattr(node, "acceptor", lambda: config)
-    if isinstance(status, str):
-        status = ClusterView({**node.service.store.view, "node": node.node_id, "version": status})
-    node.service.meet = lambda request, _: (
-        status if isinstance(request, DescribeCluster) else ToyService.PASS
-    )
     node.hang_up()
 
 
@@ -68,12 +61,6 @@ async def test_an_old_node_is_left_out_until_it_is_upgraded_and_the_others_serve
         connected = client._dispatcher.routes.open
         await until(lambda: "0.11.0" in client._dialler.reasons() and len(connected) == 2)
         await client.cluster()
-        assert {type(request) for request in cluster["n2"].requests} == {DescribeCluster}
-        report_version(cluster["n2"], "0.12.0", monkeypatch)
+        assert not cluster["n2"].requests
+        report_version(cluster["n2"], VERSION, monkeypatch)
         await until(lambda: "n2" in connected)
-
-
-async def test_a_node_that_is_too_busy_to_name_its_version_is_used(cluster, monkeypatch):
-    report_version(cluster["n1"], Overloaded("busy"), monkeypatch)
-    async with Client(cluster["n1"].address, secret=SECRET, timeout_s=60) as client:
-        assert "n1" in client._dispatcher.routes.open

@@ -87,11 +87,3 @@ async def test_a_repository_alone_suspends_and_resumes(own_url, restore):
         assert await repository.is_retention_suspended()
         await repository.resume_retention()
         assert (await repository.scavenge()).expired_events == 4
-
-
-async def test_a_client_suspends_after_a_dump_that_only_a_fork_records(postgres_server, own_url, restore):
-    """As a repository of the previous release leaves it."""
-    restore()
-    await open_repository(own_url).migrate()
-    postgres_server.psql(f"DELETE FROM {parse_target(own_url).schema}.meta WHERE name = 'restore'")
-    assert await expired(Store(own_url)) == 0

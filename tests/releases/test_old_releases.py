@@ -24,8 +24,6 @@ DECODERS = {
 }
 """The files that may name an old release, each with the stored data that it reads. It may only shrink."""
 COMPARING = {
-    "cli/deletion/receipt.py": "fails with a message that does not deny the erasure",
-    "cli/members/command.py": "refuses a removal that would not last",
     "cluster/protocol/codec.py": "rejects a request of a later release",
     "config/version.py": "says which releases are refused",
     "sdk/client/calls.py": "repeats the same request, whose earlier attempt may have been stored",
@@ -103,7 +101,7 @@ def test_a_mention_is_found(text):
     assert mentions_in(text)
 
 
-@pytest.mark.parametrize("text", ["a pause of 0.5 s", "timeout=0.1", "release 0.12", "host of 10.0.0.4"])
+@pytest.mark.parametrize("text", ["a pause of 0.5 s", "timeout=0.1", "release 0.13", "host of 10.0.0.4"])
 def test_a_quantity_and_the_previous_release_are_no_mentions(text):
     assert not mentions_in(text)
 

@@ -1,4 +1,5 @@
-"""Workers of 0.12 and of today share a group with a table, and replace each other in both directions."""
+"""Workers of the previous release and of today share a group with a table, and replace each other in both
+directions. Today's also continue the groups that 0.12 has left."""
 
 import asyncio
 import sqlite3
@@ -15,7 +16,7 @@ from allsource.storage.groups.erasure_progress import erasure_progress
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
-from tests.releases.builds import PREVIOUS, PROGRAMS, build_of
+from tests.releases.builds import PREVIOUS, PROGRAMS, RELEASE_0_12, build_of
 from tests.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -61,8 +62,8 @@ async def test_each_event_takes_effect_once_through_a_rolling_change_and_kills(t
         assert sorted(number for (number,) in db.execute("SELECT number FROM applied")) == appended
 
 
-async def test_a_canary_and_a_rollback_need_no_step_and_lose_no_erasure(tmp_path):
-    pythons = {"read_model": build_of(PREVIOUS).python, "forgetting": [sys.executable]}
+async def test_a_worker_handles_the_erasures_that_release_0_12_has_passed_over(tmp_path):
+    pythons = {"read_model": build_of(RELEASE_0_12).python, "forgetting": [sys.executable]}
     numbers, appended = count(), set()
 
     def start(style):
@@ -105,20 +106,10 @@ async def test_a_canary_and_a_rollback_need_no_step_and_lose_no_erasure(tmp_path
         db.executescript("PRAGMA journal_mode = WAL; CREATE TABLE applied (number, style)")
         async with node.client(timeout_s=60) as client:
             old = start("read_model")
-            before = await erase_under_an_old_worker()
-
-            canary = start("forgetting")
-            async with asyncio.timeout(DEADLINE_S):
-                while set((await handle_one_in_each_partition()).values()) != set(pythons):  # noqa: ASYNC110
-                    await asyncio.sleep(0.2)
-            assert (len(before & applied().keys()), await progress()) == (1, "unaware")
-
-            await stop(canary)
-            after = await erase_under_an_old_worker()
-
-            start("forgetting")
+            erased = await erase_under_an_old_worker()
             await stop(old)
+            start("forgetting")
             await handle_one_in_each_partition()
             assert await progress() == "clear"
         left = sorted(number for (number,) in db.execute("SELECT number FROM applied"))
-        assert left == sorted(appended - before - after)
+        assert left == sorted(appended - erased)

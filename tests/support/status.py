@@ -7,12 +7,12 @@ from typing import Any
 
 import msgspec
 
+from allsource.cluster.membership.health import assessed
 from allsource.cluster.membership.status import ClusterView
 from allsource.config.version import VERSION
 
 _CLUSTER = {
     "version": VERSION,
-    "kernels": "",
     "cluster_id": "",
     "founding_id": "",
     "open_to_others": "",
@@ -67,6 +67,12 @@ def completed(view: Mapping[str, Any]) -> dict[str, Any]:
     """The response of `GET /v1/cluster`, with a neutral value for each field that `view` lacks."""
     items = {name: [rest | item for item in view.get(name, ())] for name, rest in _ITEMS.items()}
     return {**_CLUSTER, **view, **items}
+
+
+def with_states(view: Mapping[str, Any]) -> dict[str, Any]:
+    """The `completed` response, with the states that a node works out from its other fields."""
+    status = assessed(msgspec.convert(completed(view), ClusterView))
+    return msgspec.json.decode(msgspec.json.encode(status))
 
 
 def status_of(count: int, changes: Any = (), **fields: Any) -> ClusterView:

@@ -319,8 +319,7 @@ class Attempts:
         return True
 
     async def handle_passed(self, event: Event) -> None:
-        """Handle or park an event that an earlier claim has passed over. It is not parked first, because a
-        successor of release 0.12 would replay it to its handler. Raises as `handle` does."""
+        """Handle or park an event that an earlier claim has passed over. Raises as `handle` does."""
         await self._position.begin_passed()
         error = await self._attempt([event], is_replay=True)
         if error is None or await self._position.is_replayed(event):

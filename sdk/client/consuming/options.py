@@ -163,7 +163,7 @@ class Options(NamedTuple):
 
     def with_notices(self) -> Options:
         """The options with which a group with a table learns of erasures. Its stored filter stays as it
-        is, because a wider one would keep the members of release 0.12 from working."""
+        is, because the handler gets the same events."""
         if self.table is None or not self.selection.hides_records:
             return self
         return self._replace(selection=self.selection._replace(notices=True), routes_notices=True)

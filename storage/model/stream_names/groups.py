@@ -29,8 +29,8 @@ DISCARDS_BASE = 1 << 49
 """A `parking_mark` above this value tells the holder that an operator has discarded an event. A claim
 starts the mark below half of this value, so parking alone never gets that far."""
 HAS_TABLE, READS_NOTICES, KEEPS_ERASED = 1, 2, 3
-"""The values of `table_mark`. With `HAS_TABLE`, which every claim of release 0.12 sets, the group may have
-passed over notices. With `READS_NOTICES` it has passed over none. With `KEEPS_ERASED` it needs none."""
+"""The values of `table_mark`. With `HAS_TABLE`, the group may have passed over notices. With
+`READS_NOTICES` it has passed over none. With `KEEPS_ERASED` it needs none."""
 _MARKS = "group/"
 """What the names of groups' marks begin with."""
 

@@ -1,7 +1,7 @@
 """Finds the timers that lack the labels of their append, for an erasure by label (rule 125).
 
-A library gives a timer those labels, but one of release 0.12 or earlier does not. The history says which
-append has set each timer.
+A library gives a timer those labels, but a timer that was stored before 0.13 has only its own. The history
+says which append has set each timer.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from allsource.cli.transfer.exporter.selection import EndPositions
 from allsource.client import BINARY, AccessDenied, BlockingClient, NewEvent
 from allsource.testing.node import MemoryNode
 from tests.examples import commands, fenced, page
-from tests.releases.builds import FORMAT_3, FORMAT_4, PREVIOUS, build_of
+from tests.releases.builds import FORMAT_3, FORMAT_4, RELEASE_0_12, build_of
 from tests.support.imports import Commands, cli
 
 pytestmark = pytest.mark.long
@@ -339,14 +339,15 @@ def test_a_mount_point_without_unnamed_files_can_be_exported_into(cli, client, m
 
 
 @pytest.fixture
-def previous(tmp_path, capsys, monkeypatch):
-    """The commands and a client for a node of the previous release, which still serves release 0.3."""
+def old_node(tmp_path, capsys, monkeypatch):
+    """The commands and a client for a node of 0.12, the last release that serves the commands of 0.3."""
+    monkeypatch.setattr("allsource.config.version.PREVIOUS_RELEASE", ())  # no node is too old
     monkeypatch.chdir(tmp_path)
     program = (
         "from allsource.testing.node import MemoryNode\n"
         "with MemoryNode() as node: print(node.address, node.secret, flush=True); open(0).read()"
     )
-    line = [*build_of(PREVIOUS).python, "-c", program]
+    line = [*build_of(RELEASE_0_12).python, "-c", program]
     with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         address, secret = process.stdout.readline().split()
         with BlockingClient(address, secret=secret, timeout_s=60) as client:
@@ -354,8 +355,8 @@ def previous(tmp_path, capsys, monkeypatch):
 
 
 @pytest.mark.tooling
-def test_the_exports_of_release_0_3_are_continued(previous):
-    cli, client = previous
+def test_the_exports_of_release_0_3_are_continued(old_node):
+    cli, client = old_node
 
     def released():
         Path("key").write_text(cli.node.secret)

@@ -118,7 +118,7 @@ class Shop:
             return await self.parked()
 
     async def pass_over(self, erasure):
-        """Move the group past the notice, with the marks that a member of release 0.12 sets."""
+        """Move the group past the notice, with the marks that a member of release 0.12 has left."""
         partition, position = erasure.partition, erasure.last_position
         generation = (await self.client.read_mark(partition, mark_of_group("g"))).generation + 1
         marks = {mark_of_group("g"): position, claim_mark("g"): 0, table_mark("g"): HAS_TABLE}

@@ -58,7 +58,6 @@ def test_nodes_that_a_quorum_needs_lead_nothing_and_must_be_started() -> None:
 
 
 def test_no_move_is_promised_without_a_quorum_and_a_receiver() -> None:
-    """A node of the previous release counts down regardless."""
     down = DOWN | {"reassign_in_s": 1200}
     view = assessed(status_of(4, {"n3": down, "n4": down, 1: {"owner": None}}))
     assert [node.conditions[0].deadline_s for node in view.nodes[2:]] == [None, None]
@@ -114,11 +113,8 @@ def test_a_node_that_does_not_serve_judges_only_itself() -> None:
     assert {part.availability for part in view.partitions} == {"unknown"}
 
 
-def test_a_command_gets_the_same_states_from_a_node_that_sends_none() -> None:
+def test_a_command_shows_a_warning_once_if_a_condition_repeats_it() -> None:
     warning = {"kind": "empty_disk", "message": "n4 is not replaced while paused", "advice": "Resume."}
     observed = status_of(4, {"n4": DOWN | {"empty_disk": True}}, warnings=[warning], paused=True)
-    old = to_builtins(observed)
-    del old["health"], old["joined"]
-    status = ClusterStatus.read(old)
-    assert status == ClusterStatus.read(to_builtins(assessed(observed)))
+    status = ClusterStatus.read(to_builtins(assessed(observed)))
     assert sum(warning["message"] in line for line in warning_lines(status)) == 1

@@ -459,31 +459,25 @@ def test_a_heartbeat_survives_with_every_field_set() -> None:
     assert decode_beat(unpack(encode_beat(beat))) == beat
 
 
-def test_a_shorter_heartbeat_is_from_a_node_that_is_too_old() -> None:
+def test_a_heartbeat_needs_all_its_required_fields() -> None:
     listed = unpack(encode_beat(BEAT))
     for length in range(1, len(listed)):
-        assert refusal(decode_beat, msgpack.packb(listed[:length])).code == "version"
+        assert refusal(decode_beat, msgpack.packb(listed[:length])).code == "malformed"
 
 
 def test_the_previous_release_and_this_one_read_each_others_heartbeats() -> None:
     script = """
 import sys
-from allsource.cluster.consensus.messages import Heartbeat
-from allsource.cluster.membership.absence import LedPartition, RepairReport
 from allsource.cluster.protocol.message_codec import decode_beat, encode_beat
 from allsource.cluster.protocol.payload import unpack
 
-ours = decode_beat(unpack(bytes.fromhex(sys.argv[1])))
-assert ours.repair == RepairReport(5, (("n3", 7),))
-assert None not in (ours.pausing, ours.unreached, ours.sync_wait_us, ours.voters, ours.space)
-report = ours.repair._replace(free_bytes=9, led=(LedPartition(0, 1, ("n1",)),))
-print(encode_beat(Heartbeat(1, [], repair=report)).hex())
+for ours in sys.argv[1:]:
+    print(encode_beat(decode_beat(unpack(bytes.fromhex(ours)))).hex())
 """
-    beat = Heartbeat(1, [], repair=RepairReport(5, (("n3", 7),)))
-    with_nils = build_of(PREVIOUS).run(
-        "-c", script, encode_beat(replace(beat, file_system_id="a", namespaces=b"a")).hex()
-    )
-    assert decode_beat(unpack(bytes.fromhex(with_nils))) == beat
+    full = replace(BEAT, repair=RepairReport(5, (("n3", 7),)), file_system_id="a", namespaces=b"a")
+    beats = [Heartbeat(1, []), full]
+    theirs = build_of(PREVIOUS).run("-c", script, *(encode_beat(beat).hex() for beat in beats))
+    assert [decode_beat(unpack(bytes.fromhex(line))) for line in theirs.split()] == beats
 
 
 def test_a_heartbeat_may_have_a_sample() -> None:

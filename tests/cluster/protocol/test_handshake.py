@@ -20,6 +20,7 @@ from allsource.cluster.protocol.handshake import (
 )
 from allsource.cluster.protocol.handshake_frames import (
     Challenge,
+    IdentityBody,
     Opening,
     Profile,
     Transcript,
@@ -30,7 +31,6 @@ from allsource.cluster.protocol.incarnations import LogEnd, Start
 from allsource.cluster.protocol.kinds import Kind
 from allsource.cluster.protocol.log_formats import FormatReport, NoFormatCheck, Reports
 from allsource.cluster.protocol.origin import NoOriginCheck, Origin
-from allsource.cluster.protocol.releases import ReleaseCheck
 from allsource.config.schema import NODES_MAX
 from allsource.storage.model.identity import Identity
 from tests.cluster.protocol.wire_samples import (
@@ -206,7 +206,7 @@ def test_the_highest_common_version_is_chosen(monkeypatch: pytest.MonkeyPatch) -
     assert (hello.version, welcome.version) == (4, 4)
 
 
-@pytest.mark.parametrize("version", ["0.11.0", "0.9.0", "0.1.0"])
+@pytest.mark.parametrize("version", ["0.12.0", "0.9.0", "0.1.0"])
 def test_an_acceptor_older_than_the_previous_release_is_rejected_before_it_is_remembered(version) -> None:
     memory = Memory(START_1)
     older = acceptor(profile=Profile(version, 100, {}))
@@ -214,18 +214,16 @@ def test_an_acceptor_older_than_the_previous_release_is_rejected_before_it_is_re
     assert not memory.remembered()
 
 
-@pytest.mark.parametrize("version", ["0.12.0", "0.100.0", "1.0.0rc1"])
+@pytest.mark.parametrize("version", ["0.13.0", "0.100.0", "1.0.0rc1"])
 def test_the_previous_release_and_later_ones_are_accepted(version) -> None:
     _, welcome = run_handshake(dialler(), acceptor(profile=Profile(version, 100, {})))
     assert welcome.profile.version == version
 
 
-def test_a_start_that_was_too_old_as_an_acceptor_is_rejected_as_a_dialler() -> None:
-    releases = ReleaseCheck()
-    with pytest.raises(ProtocolError):
-        releases.check("n1", START_1, "0.11.0")
-    assert refused(lambda: run_handshake(dialler(), acceptor(releases=releases))) == "version"
-    releases.check("n1", START_1._replace(incarnation=START_1.incarnation + 1), "0.12")
+def test_a_dialler_that_names_no_version_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    listed = IdentityBody.listed
+    monkeypatch.setattr(IdentityBody, "listed", lambda body: listed(body)[:-1])
+    assert refused(lambda: run_handshake(dialler(), acceptor())) == "version"
 
 
 def test_a_later_release_can_reject_a_dialler_of_this_one(monkeypatch: pytest.MonkeyPatch) -> None:

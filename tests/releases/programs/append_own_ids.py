@@ -1,12 +1,11 @@
-"""Appends two events with ids of their own, and prints the outcome: `ADDRESS SECRET STREAM COMPARE`."""
+"""Appends two events with ids of their own: `ADDRESS SECRET STREAM`."""
 
 import sys
 from uuid import NAMESPACE_URL, uuid5
 
 from allsource import BlockingClient, NewEvent
 
-address, secret, stream, compare = sys.argv[1:]
+address, secret, stream = sys.argv[1:]
 events = [NewEvent.json(name, id=uuid5(NAMESPACE_URL, stream + name)) for name in "AB"]
 with BlockingClient(address, secret=secret, timeout_s=60) as client:
-    result = client.append(stream, events, "no_stream", labels=["ada"], compare=compare)
-print(result.duplicate, *result.streams[0][1:])
+    client.append(stream, events, "no_stream", labels=["ada"])

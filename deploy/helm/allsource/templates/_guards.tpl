@@ -11,12 +11,11 @@ The checks of `helm install` and `helm upgrade` against what the namespace holds
 {{- ternary $confirmed 0 (eq $used $confirmed) -}}
 {{- end -}}
 
-{{/* A pod that mounts the operators' copy of the file is from a chart before 0.12, and would get the new file. */}}
+{{/* The nodes of a chart before the previous release would refuse the first new pod. */}}
 {{- define "allsource.checkChart" -}}
-{{- range .Found.pods -}}
-  {{- if eq (include "allsource.configMapOf" .) (include "allsource.name" $) -}}
-    {{- fail (printf "The pod %s is from a chart before 0.12. Upgrade to the chart of 0.12 first, and wait until its rollout has finished. Or run `helm uninstall`, which keeps the volumes, and install this chart with the same values." .metadata.name) -}}
-  {{- end -}}
+{{- $running := dig "metadata" "labels" "app.kubernetes.io/version" "0.0.0" .Found.statefulSet -}}
+{{- if and .Found.pods (semverCompare "<0.13.0-0" $running) -}}
+  {{- fail (printf "The pods are from the chart %s. Upgrade to the chart of 0.13 first, and wait until its rollout has finished. Or run `helm uninstall`, which keeps the volumes, and install this chart with the same values." $running) -}}
 {{- end -}}
 {{- end -}}
 

@@ -62,26 +62,20 @@ export function merged(history, response) {
 }
 
 function initialTracks({ initial, since_ms: time }) {
-  const valueOf = (id, state) => stateOf({ state, full: initial.full.includes(id), fault: initial.faults?.[id] });
   return {
     leaders: initial.leaders.map((value) => [{ time, value }]),
-    nodes: new Map(Object.entries(initial.nodes).map(([id, state]) => [id, [{ time, value: valueOf(id, state) }]])),
+    nodes: new Map(Object.entries(initial.nodes).map(([id, state]) => [id, [{ time, value: initial.faults[id] || state }]])),
   };
-}
-
-/** A node of the previous release sends only `full`. */
-function stateOf({ state, full, fault }) {
-  return fault || (full ? "log stopped" : state);
 }
 
 function withChanges(tracks, changes) {
   const leaders = tracks.leaders.map((track) => [...track]);
   const nodes = new Map([...tracks.nodes].map(([id, track]) => [id, [...track]]));
-  for (const { kind, time_ms: time, partition, leader, term, node, ...flags } of changes) {
+  for (const { kind, time_ms: time, partition, leader, term, node, state, fault } of changes) {
     if (kind === "leader") add(leaders[partition], { time, value: leader, term });
     if (kind !== "node") continue;
     if (!nodes.has(node)) nodes.set(node, []);
-    add(nodes.get(node), { time, value: stateOf(flags) });
+    add(nodes.get(node), { time, value: fault || state });
   }
   return { leaders, nodes };
 }

@@ -180,7 +180,7 @@ async function fetchStatus(signal) {
     if (isOutside(found) && (await failOver(base)) && currentBase() === base) await findInsider(found, signal);
     const newest = isOutside(found) && currentBase() !== base ? await ask() : found;
     signal?.throwIfAborted();
-    status = withHealth(newest);
+    status = newest;
     statusError = null;
   } catch (error) {
     hasPollFailed = true;
@@ -209,18 +209,6 @@ async function findInsider({ node: outsider, nodes }, signal) {
     return id;
   };
   await Promise.any(nodes.filter(({ id }) => id !== outsider).map(ask)).then(continueThrough, () => {});
-}
-
-/** During a rolling upgrade, the page may continue through a node of the previous release, which reports no states. */
-function withHealth(found) {
-  if (found.health || found.database !== undefined) return found;
-  const summary = `${found.node} runs version ${found.version}, so this page cannot tell the cluster's health. Open the console of ${found.node}.`;
-  return {
-    ...found,
-    health: { level: "info", label: "Unknown", summary, margin: "", conditions: [] },
-    nodes: found.nodes.map((node) => ({ ...node, conditions: [{ level: "muted", label: "unknown", reason: summary, steps: [] }] })),
-    partitions: found.partitions.map((one) => ({ ...one, availability: "unknown" })),
-  };
 }
 
 let isChecking = false;

@@ -38,17 +38,14 @@ async def short_commands(setup: Setup, n: int, words: str) -> Cost:
     return cost
 
 
-@row("cli.read_all", "client.scan", warm=False, words="read")
-@row("cli.read_all_json", "client.scan", warm=False, words="read --json")
+@row("cli.read_all", "client.scan", warm=False, words="read --all-streams")
+@row("cli.read_all_json", "client.scan", warm=False, words="read --all-streams --json")
 @row("cli.tail_all", "client.scan", warm=False, words="tail --from start")
 @row("cli.export", "client.scan", warm=False, words="export -")
 @row("cli.streams", "client.list_streams", per="stream", warm=False, words="streams")
 async def printing(setup: Setup, n: int, words: str) -> Cost:
     """Prints all events, or all streams, into a file."""
     arguments, units = words.split(), len(setup.lengths(n)) if words == "streams" else n
-    if arguments[0] == "read":  # the previous release has another option
-        _, usage = await setup.once("usage", lambda: program(setup, 1, ALLSOURCE, "read", "--help"))
-        arguments += ["--all-streams"] if b"--all-streams" in usage else ["--prefix", ""]
     cost, output = await program(setup, units, ALLSOURCE, *arguments, node=await setup.loaded(n))
     expect(min(output.count(b"\n"), units), units)  # headings and summaries add lines
     return cost
