@@ -1,12 +1,16 @@
 """Keeps Alembic's autogenerate from dropping allsource's tables, which an application's metadata may lack.
 
-Alembic 1.18 and later load this module by its entry point. Alembic without plugins gets it when `env.py`
-imports allsource. Nothing changes in the database, so a deliberate `DROP TABLE` or `drop_all` works.
+Alembic 1.18 and later load this module by its entry point, in every project that has installed allsource.
+Earlier releases get it when `env.py` imports it. Nothing changes in the database, so a deliberate
+`DROP TABLE` or `drop_all` works.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
+from collections.abc import Iterator
+from types import ModuleType
 from typing import Any
 
 OF_APPLICATIONS = frozenset(["allsource_outbox", "allsource_outbox_relay", "allsource_marks"])
@@ -20,6 +24,13 @@ OF_A_STORE = frozenset(
 """These are ours only in a schema that has `allsource_migrations`."""
 
 
+class _IterableModule(ModuleType):
+    """Alembic 1.18.0 to 1.20.0 iterate over an entry point. Later releases warn unless it is a module."""
+
+    def __iter__(self) -> Iterator[ModuleType]:
+        yield self
+
+
 def setup(plugin: Any) -> None:
     """The entry point. Its name begins with `alembic.autogenerate.`, so that it is on by default."""
     from alembic.util import DispatchPriority
@@ -27,7 +38,7 @@ def setup(plugin: Any) -> None:
     plugin.add_autogenerate_comparator(_keep_tables, "schema", priority=DispatchPriority.LAST)
 
 
-def register(comparators: Any) -> None:
+def _register(comparators: Any) -> None:
     """Add the same step to Alembic's global registry, after its own comparisons."""
     from alembic import util
 
@@ -52,3 +63,9 @@ def _keep_tables(_context: object, upgrade: Any, _schemas: object) -> None:
         for each in upgrade.ops
         if (getattr(each, "schema", None), getattr(each, "table_name", None)) not in kept
     ]
+
+
+sys.modules[__name__].__class__ = _IterableModule
+# While Alembic loads its entry points, it has no registry yet.
+if hasattr(sys.modules.get("alembic.autogenerate"), "comparators"):
+    _register(sys.modules["alembic.autogenerate"].comparators)

@@ -11,6 +11,7 @@ from pathlib import Path
 from textwrap import dedent
 from typing import Any
 
+import alembic
 import pytest
 import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata, produce_migrations, render_python_code
@@ -26,13 +27,21 @@ from tests.storage.postgres_server import PostgresServer
 ROOT = Path(__file__).parents[2]
 AUTOGENERATE = """
 import sys, sqlalchemy as sa
+{imports}
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-{imports}
-with sa.create_engine(sys.argv[1].replace("postgresql:", "postgresql+psycopg:")).connect() as connection:
+url = sys.argv[1].replace("postgresql:", "postgresql+psycopg:")
+with sa.create_engine(url, poolclass=sa.NullPool).connect() as connection:
     context = MigrationContext.configure(connection, opts=dict(include_schemas=True))
     print(*[f"{{action}}:{{each}}" for action, each in compare_metadata(context, sa.MetaData())])
 """
+IMPORTS = [
+    "import alembic.command, allsource",
+    "import allsource, alembic.command, allsource.alembic_plugin",
+]
+"""In `env.py`, under the command `alembic` and in an application that has imported allsource before."""
+if hasattr(alembic, "plugins"):
+    IMPORTS.insert(0, "")
 CONVENTION = {"pk": "pk_%(table_name)s", "ix": "ix_%(constraint_name)s", "ck": "ck_%(constraint_name)s"}
 
 
@@ -60,19 +69,19 @@ async def test_nothing_is_proposed_for_existing_tables(shop: Shop, engine: sa.En
     assert (action, table.name) == ("remove_table", "unused")
 
 
-def proposed(url: str, directory: Path, imports: str = "") -> list[str]:
+def proposed(url: str, directory: Path, imports: str = IMPORTS[0]) -> list[str]:
     """What autogenerate proposes for empty metadata. Without `imports`, it has only our entry points."""
     if not imports:
         points = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]
         lines = [f"{name} = {module}" for name, module in points["alembic.plugins"].items()]
         (info := directory / "allsource-0.dist-info").mkdir()
         (info / "entry_points.txt").write_text("\n".join(["[alembic.plugins]", *lines]))
-    command = [sys.executable, "-c", AUTOGENERATE.format(imports=imports), url]
+    command = [sys.executable, "-W", "error", "-c", AUTOGENERATE.format(imports=imports), url]
     return subprocess.check_output(command, cwd=directory, text=True).split()
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("imports", ["", "import allsource"])
+@pytest.mark.parametrize("imports", IMPORTS)
 async def test_autogenerate_keeps_the_tables_by_default(sqlite: Shop, tmp_path: Path, imports: str) -> None:
     engine = sa.create_engine(sqlite.url)
     await SqlAlchemyTable(engine).claim("totals", 0, 1)
