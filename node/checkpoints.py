@@ -236,6 +236,7 @@ class ScavengeControl:
 
         report = scavenger.report(within)  # first, so that the listing has every copy from before the purge
         report["covers"] = 0 if scavenger.is_held else covered_in(own)
+        report["may_hold_deleted"] = scavenger.may_hold_deleted(own)
         checkpoints, others = await self._checkpoints.copies()
         if others and scavenger.may_hold_deleted(Purged()):
             strays = [f"{path} is not a complete checkpoint; remove it yourself" for path in others]

@@ -23,6 +23,7 @@ from allsource.cli.options import (
 )
 from allsource.cli.output import echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
+from allsource.cluster.membership.liveness import DOWN
 from allsource.storage.model.answers import ScavengeResult
 from allsource.storage.model.printable import pluralize
 
@@ -108,7 +109,8 @@ def _on_nodes(target: Target, *, wait: bool, dry_run: bool, as_json: bool) -> in
         )
         return int(not ok)
     columns = ("node", "state", "pending deletions", "entries rewritten", "MiB removed")
-    echo_table("", columns, [node.row(waited=wait) for node in nodes])
+    confirmed = max(node.report.get("covers", 0) for node in nodes)
+    echo_table("", columns, [node.row(confirmed, waited=wait) for node in nodes])
     for node in nodes:
         for problem in node.problems:
             note(f"{node.id} may still hold deleted data: {problem}")
@@ -154,11 +156,18 @@ class _Node:
     def is_finished(self) -> bool:
         return bool(self.problems) or self.report["finished"] >= self.request
 
-    def row(self, *, waited: bool) -> list[str]:
+    def row(self, confirmed: int, *, waited: bool) -> list[str]:
+        """`confirmed` is the highest count of deletions that a scavenge has confirmed on any node."""
         report = self.report
         if not report:
             return [self.id, "unknown", "", "", ""]
         state = "done" if waited else "started" if self.request else report["state"]
+        is_running = self.request or report["finished"] < report["requested"]
+        if (
+            not (is_running or report["problems"] or report["erased_timers"])
+            and report["covers"] < confirmed
+        ):
+            state = "missed"
         return [
             self.id,
             "incomplete" if self.problems else state,
@@ -267,12 +276,14 @@ async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node
 
 async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, waits: bool) -> list[_Node]:
     nodes = [_Node(node.id, node.http_address, advice=lost_lines(node)) for node in status.nodes]
+    down = {node.id for node in status.nodes if node.state == DOWN}  # they have nothing to prepare
     async with AdminClient(target.web, target.timeout_s, status) as admin:
         # The probe keeps a hung node from delaying the others. Each leader applies the retention policies
         # at the first request, so only the second one covers the truncations of all leaders.
-        for is_request in (False, *[True] * (starts + waits)):
+        for is_request in (False, *[True, True] * starts):
             await _with_progress(nodes, [node.begin(admin, starts=is_request) for node in nodes])
-            prepared = min(node.report.get("prepared", 0) for node in nodes)
+            leaders = [node for node in nodes if not (node.problems and node.id in down)]
+            prepared = min((node.report.get("prepared", 0) for node in leaders), default=0)
             for node in nodes:
                 node.covers = prepared
         if waits:

@@ -59,6 +59,7 @@ class ScavengeReport(TypedDict):
     rewritten_entries: Annotated[int, Meta(description="Since the node started.")]
     removed_bytes: Annotated[int, Meta(description="Since the node started.")]
     purged_at: Annotated[int, Meta(description="Unix time of the last complete purge; 0 if none.")]
+    may_hold_deleted: Annotated[bool, Meta(description="Whether that purge leaves out a known deletion.")]
     checkpoints: Annotated[list[CheckpointFacts], Meta(description="Those that may hold deleted data.")]
     covers: Annotated[int, Meta(description="The number of deletions that a receipt counts as removed.")]
     copies: list[StoreCopy]

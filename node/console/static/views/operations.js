@@ -1,4 +1,4 @@
-/** The Operations view. Each tab is a module in operations/, and is shown only to users who may use it. */
+/** The Operations view. Each tab is a module in operations/, and is shown only to users who may use it. Scavenging tells the others who may. */
 
 import { h } from "../lib/dom.js";
 import { href } from "../lib/router.js";
@@ -14,7 +14,7 @@ import { renderScavenging } from "./operations/scavenging.js";
 const TABS = [
   { id: "membership", label: "Membership", render: renderMembership, needsNodes: true, roles: ["ops", "admin"] },
   { id: "retention", label: "Retention", render: renderRetention, roles: ["ops", "delete"] },
-  { id: "scavenging", label: "Scavenging", render: renderScavenging, needsNodes: true, roles: ["admin"] },
+  { id: "scavenging", label: "Scavenging", render: renderScavenging, roles: ["ops", "admin", "delete"] },
   { id: "backups", label: "Backups", render: renderBackups, needsNodes: true, roles: ["ops"] },
   { id: "audit", label: "Audit log", render: renderAudit, needsNodes: true, roles: ["ops"] },
   { id: "delete", label: "Delete", render: renderDeletion, needsWrites: true, roles: ["delete"] },
