@@ -10,6 +10,7 @@ from datetime import timedelta
 import pytest
 from playwright.sync_api import expect
 
+from allsource.cli.serve.service import DatabaseService
 from allsource.client import Backoff, Client, NewEvent, Timer
 from allsource.cluster.protocol.user_proof import SECRET_BYTES, AccessToken
 from allsource.config.schema import AuthSettings, Limits
@@ -92,6 +93,7 @@ def test_no_page_needs_nodes_and_read_only_hides_every_action(page, database, mo
         ("/", "“billing” has 1 parked event", False),
         ("/timeline", "Page not found", False),
         ("/operations?tab=audit", "order-", True),
+        ("/operations?tab=scavenging", "allsource scavenge", True),
         ("/streams", "order-1", True),
         ("/timers", "TimedOut", False),
         ("/group?id=billing", "Parked at", True),
@@ -116,6 +118,28 @@ def test_no_page_needs_nodes_and_read_only_hides_every_action(page, database, mo
             expect(page.get_by_role("banner")).to_contain_text("Read-only" if read_only else "Database up")
             if read_only:
                 assert "order-1 1 Placed" in run(page, page, "Python")
+
+
+def test_a_preview_runs_after_a_cancelled_one(page, database, monkeypatch):
+    preview, began = DatabaseService.preview, threading.Event()
+
+    async def endless_at_first(*arguments):
+        if not began.is_set():
+            began.set()
+            await asyncio.Event().wait()
+        return await preview(*arguments)
+
+    monkeypatch.setattr(DatabaseService, "preview", endless_at_first)
+    with database.served(page) as base:
+        page.goto(f"{base}/ui/#/operations")
+        for is_cancelled in (True, False):
+            button(page, "Add policy").click()
+            page.get_by_label("Maximum age").fill("30d")
+            button(page, "Preview").click()
+            if is_cancelled:
+                assert began.wait(PATIENCE_S)
+                button(page, "Cancel").click()
+        expect(page.get_by_role("dialog")).to_contain_text("deletes no events")
 
 
 def test_the_console_reports_an_outage_and_recovers(page, database, postgres, allowed_errors):

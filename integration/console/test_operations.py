@@ -10,7 +10,9 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import Page, Route, expect
 
+from integration.console.events import button
 from integration.console.nodes import Nodes
+from tests.support.command_line import allsource
 
 MARKUP = "<img src=x onerror=alert(1)>"
 EVENT = {"type": "Measured", "data": {}}
@@ -165,6 +167,53 @@ def test_saving_a_policy_does_not_undo_a_concurrent_change(
     assert policies(retaining) == [{**mine, "max_age": "60d"}, theirs]
 
 
+def test_the_dialog_shows_and_keeps_what_the_command_has_changed(
+    page: Page, retaining: Nodes, allowed_errors: list[str]
+) -> None:
+    allowed_errors.append("status of 412")
+    set_policies(retaining, {"prefix": "both-", "max_age": "30d"}, {"prefix": "gone-", "max_count": 7})
+    page.goto(retaining.url("/operations?tab=retention"))
+    page.get_by_role("row").filter(has_text="both-").get_by_role("button", name="Edit").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Maximum age").fill("60d")
+    button(dialog, "Preview").click()
+    expect(button(dialog, "Save")).to_be_enabled()
+
+    limits = "--max-age", "90d", "--max-count", "500"
+    done = allsource("retention", "set", "both-", *limits, "--yes", "--config", retaining.process.config)
+    assert done.returncode == 0, done.stderr
+    set_policies(retaining, policies(retaining)[0])
+    button(dialog, "Save").click()
+    changes = dialog.get_by_role("listitem")
+    expected = [re.compile("both-.*age.*30d.*90d.*per stream.*none.*500"), re.compile("gone-.*removed")]
+    expect(changes).to_have_text(expected)
+    button(dialog, "Preview").click()
+    expect(button(dialog, "Save")).to_be_enabled()
+    expect(changes).to_have_text(expected)
+    button(dialog, "Save").click()
+    expect(dialog).to_be_hidden()
+    assert policies(retaining) == [{"prefix": "both-", "max_age": "60d", "max_count": 500}]
+
+
+@pytest.mark.parametrize("action", ["Cancel", "type"])
+def test_a_preview_ends_when_it_is_no_longer_wanted(page: Page, cluster: Nodes, action: str) -> None:
+    """The first request is held in the browser. `test_database.py` cancels one that a server runs."""
+    page.route("**/v1/retention?dry_run=true", lambda _: None, times=1)
+    page.goto(cluster.url("/operations?tab=retention"))
+    button(page, "Add policy").click()
+    age = page.get_by_label("Maximum age")
+    age.fill("30d")
+    with page.expect_request("**/v1/retention?dry_run=true"):
+        age.press("Enter")
+    with page.expect_event("requestfailed", lambda request: "dry_run" in request.url):
+        button(page, "Cancel").click() if action == "Cancel" else age.fill("40d")
+    if action == "Cancel":
+        button(page, "Add policy").click()
+        age.fill("40d")
+    button(page, "Preview").click()
+    expect(button(page, "Save")).to_be_enabled()
+
+
 def test_suspended_policies_are_resumed_after_a_dry_run(page: Page, cluster: Nodes) -> None:
     stored = {"policies": [{"prefix": "", "max_age": "1d"}], "suspended": True}
     page.route("**/v1/retention", lambda route: route.fulfill(json=stored, headers={"etag": "*"}))
@@ -185,10 +234,46 @@ def test_the_button_scavenges_every_node(page: Page, cluster: Nodes) -> None:
     expect(page.get_by_role("dialog")).to_contain_text("3 deletions")
     page.get_by_role("dialog").get_by_role("textbox").fill("scavenge")
     page.keyboard.press("Enter")
+    expect(page.get_by_text("Scavenging started on every node")).to_be_visible()
+    expect(page.get_by_role("button", name="Scavenge now")).not_to_have_attribute("aria-busy", "true")
     expect(page.get_by_role("row").filter(has_text="Finished")).to_have_count(3)
     for node in cluster.process.ids:
         report = cluster.call("GET", "/v1/scavenge", node=node)[1]
         assert report["finished"] == report["requested"] > 0
+
+
+def test_a_node_that_was_frozen_has_missed_the_scavenge(
+    page: Page, cluster: Nodes, allowed_errors: list[str]
+) -> None:
+    allowed_errors += ["net::ERR_", "status of 503"]
+    rows = page.get_by_role("row")
+    finished = rows.filter(has=page.locator(".badge.ok", has_text="Finished"))
+    nothing_kept = {"counts": [], "deletions": [], "is_complete": True}  # another test reports a backup
+    page.route("**/v1/backup/deletions", lambda route: route.fulfill(json=nothing_kept))
+    cluster.append("frozen-1", EVENT)
+    assert allsource("scavenge", "--wait", "--config", cluster.process.config).returncode == 0
+    page.goto(cluster.url("/operations?tab=scavenging"))
+    expect(finished).to_have_count(3)
+
+    cluster.pause("n3")
+    expect(rows.filter(has_text="n3")).to_contain_text("down")
+    while cluster.call("DELETE", "/v1/streams/frozen-1")[0] > 500:
+        pass  # its partition has no leader yet
+    expect(finished).to_have_count(0)
+    button(page, "Scavenge now").click()
+    expect(page.get_by_text("did not start on every node")).to_be_visible()
+    expect(finished).to_have_count(2)
+
+    cluster.restore()
+    page.reload()
+    expect(rows.filter(has_text="n3")).to_contain_text("Missed")
+    expect(page.get_by_role("main")).to_contain_text(re.compile("n3: .*may still hold deleted data"))
+    expect(finished).to_have_count(2)
+    printed = allsource("scavenge", "--dry-run", "--config", cluster.process.config).stdout
+    assert re.findall(r"(n\d) +missed", printed) == ["n3"]
+
+    button(page, "Scavenge now").click()
+    expect(finished).to_have_count(3)
 
 
 @pytest.mark.parametrize("status", [200, 503])
@@ -251,7 +336,7 @@ def test_a_user_changes_only_what_its_grant_covers(
     set_policies(secured, {"prefix": "own-", "max_age": "9d"}, {"prefix": "other-", "max_age": "9d"})
     sign_in(secured.add_user("owner", {"roles": ["read", "delete"], "streams": ["own-*"]}), "/operations")
     tabs = page.get_by_role("navigation", name="Sections").get_by_role("link")
-    expect(tabs).to_have_text(["Retention", "Delete"])
+    expect(tabs).to_have_text(["Retention", "Scavenging", "Delete"])
     expect(page.get_by_role("row").filter(has_text="own-").get_by_role("button")).to_have_count(2)
     expect(page.get_by_role("row").filter(has_text="other-").get_by_role("button")).to_have_count(0)
 

@@ -23,7 +23,6 @@ from typing import Annotated, Any, NotRequired, Protocol, TypedDict
 import msgspec
 from aiohttp import web
 
-from allsource.cluster.sockets.long_requests import while_alive
 from allsource.node.http import schemas
 from allsource.node.http.bodies import read_body, read_bytes
 from allsource.node.http.callers import SIGNED_BYTES_MAX, caller_of
@@ -64,12 +63,12 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     NoOwner,
     OutcomeUnknown,
-    Overloaded,
     Unavailable,
     WrongExpectedVersion,
 )
 from allsource.storage.model.partition import POLICY_STREAM, STREAM_ID_BYTES_MAX, partition_of
 
+_CONNECTION_CHECK_S = 0.2
 _Limit = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
 
 
@@ -274,11 +273,10 @@ class RetentionRoutes(ServiceRoutes):
         """The effects under these prefixes, which are all that the caller is authorized for."""
         if (node := self.retention()) is None:
             raise NoOwner("this node has not joined the cluster yet")
-        if self.previewing.locked():
-            raise Overloaded("another dry run is in progress on this node; try again when it has ended")
         under = tuple(prefixes)
-        async with self.previewing:
+        async with self.previewing:  # one at a time, because each examines the whole store
             by_partition = await node.preview(new.policies, under)
+        caller_of(request).check_again()
         is_partial = len(by_partition) < self.partitions
         sized = [policy for policy in new.policies if policy.size and policy.prefix.startswith(under)]
         has_size = bool(sized)
@@ -326,15 +324,15 @@ class RetentionRoutes(ServiceRoutes):
 
 
 async def _while_connected(request: web.Request, preview: Awaitable[dict[str, Any]]) -> dict[str, Any]:
-    """Ends a dry run whose caller has left, because it would keep the next one from starting."""
-
-    async def is_connected() -> bool:
-        return request.transport is not None
-
+    """Ends a dry run whose caller has left, because the next one waits for it."""
+    task = asyncio.ensure_future(preview)
     try:
-        return await while_alive(preview, is_connected)
-    except TimeoutError:
-        raise Unavailable("the dry run was abandoned; nothing was changed") from None
+        while request.transport is not None:
+            if (await asyncio.wait([task], timeout=_CONNECTION_CHECK_S))[0]:
+                return task.result()
+        raise Unavailable("the dry run was abandoned; nothing was changed")
+    finally:
+        task.cancel()
 
 
 async def _policies_in(request: web.Request) -> Policies | None:

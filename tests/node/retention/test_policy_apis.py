@@ -3,6 +3,7 @@
 import asyncio
 import json
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import aiohttp
 import pytest
@@ -20,6 +21,7 @@ from allsource.cli.app import run
 from allsource.cli.deletion import retention as commands
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.cluster.sockets import long_requests
+from allsource.node.http.retention import RetentionRoutes
 from allsource.node.retention.service import Retention
 from allsource.storage.model.appends.append import AppendRequest, append_part, policy_request
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
@@ -351,6 +353,32 @@ def test_the_preview_of_a_deletion_says_when_it_cannot_count_exactly(node, capsy
         monkeypatch.setenv(SECRET_VARIABLE, secret)
         assert run(["delete", "metrics-1", "--dry-run", "--node", node.address]) == 0
         assert capsys.readouterr().out.startswith(count)
+
+
+def test_concurrent_previews_run_one_after_the_other(node, monkeypatch):
+    preview, routed, arrived, running = Retention.preview, RetentionRoutes._preview, [], []
+
+    async def counted(*arguments, **options):
+        arrived.append(True)
+        return await routed(*arguments, **options)
+
+    async def slow(*arguments):
+        running.append(True)
+        await until(lambda: len(arrived) > 1)
+        assert len(running) == 1
+        running.pop()
+        return await preview(*arguments)
+
+    def dry_run(_):
+        words = ["retention", "set", "metrics-", "--max-count", "1", "--dry-run", "--node", node.address]
+        return run(words)
+
+    monkeypatch.setattr(RetentionRoutes, "_preview", counted)
+    monkeypatch.setattr(Retention, "preview", slow)
+    monkeypatch.setattr(commands, "run_loop", asyncio.run)  # a thread cannot handle signals
+    monkeypatch.setenv(SECRET_VARIABLE, node.secret)
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(dry_run, range(2))) == [0, 0]
 
 
 @pytest.mark.parametrize("is_alive", [True, False])

@@ -41,6 +41,9 @@ export function renderRetention(root, params, signal) {
   poll(reload, POLL_MS, signal);
 }
 
+const waitsForGroups = (policy) => policy?.wait_for_groups !== false;
+const policyOf = (policies, prefix) => policies.find((one) => one.prefix === prefix);
+
 function prefixLabel(prefix) {
   return prefix ? h("span", { class: "mono" }, name(prefix)) : h("em", { class: "nowrap" }, "All streams");
 }
@@ -56,7 +59,7 @@ function policyTable(policies, actionsOf) {
   const row = (policy) => [
     prefixLabel(policy.prefix),
     ...LIMITS.map(({ key }) => limit(policy[key])),
-    policy.wait_for_groups === false ? "No" : "Yes",
+    waitsForGroups(policy) ? "Yes" : "No",
     actionsOf(policy),
   ];
   const columns = [
@@ -99,17 +102,29 @@ function edit(stored, policy) {
   const input = (value) => h("input", { value, autocomplete: "off", spellcheck: "false" });
   const prefix = input();
   const limits = LIMITS.map(({ key }) => input(policy?.[key]));
-  const waits = h("input", { type: "checkbox", checked: policy?.wait_for_groups !== false });
+  const waits = h("input", { type: "checkbox", checked: waitsForGroups(policy) });
   const fields = [
     policy ? facts([["Prefix", prefixLabel(policy.prefix)]]) : field("Prefix", prefix, "Leave empty for all streams."),
     h("div", { class: "policy-limits" }, LIMITS.map(({ label, hint }, index) => field(label, limits[index], hint))),
     field("Keep events until the consumer groups have handled them", waits),
   ];
-  changeDialog(stored, policy ? "Edit policy" : "Add policy", fields, (policies) => {
+  const change = (policies) => {
     const given = LIMITS.map(({ key }, index) => [key, limits[index].value.trim()]).filter(([, value]) => value);
     const changed = { prefix: policy?.prefix ?? prefix.value, ...Object.fromEntries(given), wait_for_groups: waits.checked };
     return [...policies.filter((one) => one.prefix !== policy?.prefix), changed];
-  });
+  };
+  /** The fields that the user has left alone take the values that somebody else has stored. */
+  const follow = (policies) => {
+    const newer = policy && policyOf(policies, policy.prefix);
+    if (!newer) return;
+    LIMITS.forEach(({ key }, index) => {
+      if (limits[index].value.trim() === (policy[key] ?? "")) limits[index].value = newer[key] ?? "";
+    });
+    if (waits.checked === waitsForGroups(policy)) waits.checked = waitsForGroups(newer);
+    policy = newer;
+  };
+  follow(stored.policies); // the row may be older than the last poll
+  changeDialog(stored, policy ? "Edit policy" : "Add policy", fields, change, follow);
 }
 
 function remove(stored, policy) {
@@ -119,20 +134,25 @@ function remove(stored, policy) {
 
 /**
  * Opens a form that previews `change(policies)`, and then saves exactly what it previewed. Without `change`, it
- * resumes the policies. Returns the form.
+ * resumes the policies. `onNewer` gets the policies after somebody else has changed them. Returns the form.
  */
-function changeDialog(stored, title, content, change) {
-  let { policies, etag } = stored; // what the user saw when the dialog opened
+function changeDialog(stored, title, content, change, onNewer = () => {}) {
+  const original = stored.policies; // what the user saw when the dialog opened
+  let { policies, etag } = stored;
   let previewed = null;
+  let previewing = new AbortController();
+  const conflict = h("div", { "aria-live": "polite", hidden: true });
   const result = h("div", { "aria-live": "polite" });
   const preview = button("Preview", null, { type: "submit" });
   const save = button("Save", onSave, { kind: "primary", disabled: true });
   const [method, path] = change ? ["PUT", "/v1/retention"] : ["POST", "/v1/retention/resume"];
   const wanted = () => (change ? encode(change(policies)) : "{}");
-  const send = (body, query, timeoutMs) =>
-    request(method, path, { query, body, timeoutMs, headers: { "if-match": etag } });
+  const send = (body, options) => request(method, path, { ...options, body, headers: { "if-match": etag } });
 
+  /** Also ends the preview in progress, which the server would finish before the next. */
   function show(shown, body = null) {
+    previewing.abort();
+    preview.removeAttribute("aria-busy");
     previewed = body;
     save.disabled = body === null;
     update(result, shown);
@@ -142,21 +162,23 @@ function changeDialog(stored, title, content, change) {
     if (error.code !== "precondition_failed") return show(errorBox(inFormTerms(error)));
     await stored.reload();
     ({ policies, etag } = stored);
-    show(notice("warn", "Someone else has changed the policies, so nothing was saved. Preview your change again."));
+    onNewer(policies);
+    update(conflict, notice("warn", "Someone else has changed the policies, so nothing was saved. Preview your change again.",
+      h("ul", { class: "policy-changes" }, differences(original, policies)))).hidden = false;
+    show(null);
   }
 
   async function onPreview(event) {
     event.preventDefault();
     const body = wanted();
-    preview.setAttribute("aria-busy", "true");
     show(loading());
+    preview.setAttribute("aria-busy", "true");
+    const { signal } = (previewing = new AbortController());
     try {
-      const dryRun = await (await send(body, { dry_run: true }, PREVIEW_MS)).json();
-      if (body === wanted()) show(effects(dryRun), body);
+      const dryRun = await (await send(body, { query: { dry_run: true }, timeoutMs: PREVIEW_MS, signal })).json();
+      if (!signal.aborted) show(effects(dryRun), body);
     } catch (error) {
-      await onFailure(error);
-    } finally {
-      preview.removeAttribute("aria-busy");
+      if (!signal.aborted) await onFailure(error);
     }
   }
 
@@ -173,10 +195,28 @@ function changeDialog(stored, title, content, change) {
 
   const form = h("form", { class: "stack", onsubmit: onPreview, oninput: () => show(null) },
     content,
+    conflict,
     result,
     h("div", { class: "actions end" }, button("Cancel", () => element.close(), { kind: "quiet" }), preview, save));
   const element = dialog(title, form);
+  element.addEventListener("close", () => previewing.abort());
   return form;
+}
+
+/** A list item for each policy that was added, changed or removed. */
+function differences(before, after) {
+  const settings = (policy) => [
+    ...LIMITS.map(({ key, label }) => [label, policy?.[key] ?? "none"]),
+    ["Waits for groups", waitsForGroups(policy) ? "yes" : "no"],
+  ];
+  return [...new Set([...before, ...after].map(({ prefix }) => prefix))].sort().map((prefix) => {
+    const [old, now] = [policyOf(before, prefix), policyOf(after, prefix)];
+    if (!now) return h("li", null, prefixLabel(prefix), " was removed.");
+    const was = settings(old).map(([, value]) => value);
+    const changed = settings(now).flatMap(([label, value], index) =>
+      (value === was[index] ? [] : ` ${label}: ${old ? `${was[index]} → ` : ""}${value}.`));
+    return changed.length > 0 && h("li", null, prefixLabel(prefix), old ? " was changed." : " was added.", changed);
+  });
 }
 
 /** The node checks a policy, and names a wrong value by its place in the request. The user knows only the form. */
