@@ -1,4 +1,5 @@
-"""The tokens in the links to the console. Over HTTP, they stand for the client secret.
+"""The tokens in the links to the console. Over HTTP, each stands for the secret that made it: the client
+secret, or the cluster secret, which also has the role `admin`.
 
 Links end up in logs and in a browser's history, so a token expires, and does not reveal the secret. It is
 its expiry and an HMAC-SHA256 of that, which every node can verify without shared state.

@@ -95,10 +95,10 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
 
 
 def _console_link(settings: Settings, url: str) -> str:
-    """The link signs in, unless that is unnecessary, or people have tokens of their own."""
+    """The link signs in as an operator, unless that is unnecessary, or people have their own tokens."""
     if settings.allows_anonymous or settings.auth.users_file:
         return f"{url}/ui/"
-    return sign_in_link(url, settings.client_secret)
+    return sign_in_link(url, settings.secret)
 
 
 def unlaunched(children: Sequence[Child], config: Path) -> str:

@@ -59,7 +59,7 @@ def test_the_link_of_launch_signs_in(
             expect(page.get_by_role("link", name="Operations")).to_be_visible()
             assert "token" not in page.url
             (kept,) = (each for each in page.evaluate("Object.values(sessionStorage)") if "sign-in" in each)
-            assert is_sign_in_token(kept, nodes.process.settings.client_secret, time.time() + 3600)
+            assert is_sign_in_token(kept, nodes.process.settings.secret, time.time() + 3600)
             page.get_by_role("button", name="Sign out").click()
             expect(page.get_by_label("Access token")).to_be_visible()
         page.close()

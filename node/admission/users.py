@@ -6,7 +6,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal, NamedTuple
 
@@ -124,6 +124,8 @@ WITH_CLUSTER_SECRET = User(
     "(the nodes' key)", grants=(Grant(frozenset(("ops", "admin"))),), is_superuser=True
 )
 """The caller of a signed request (`config.admin_key`). No real user can have either name."""
+WITH_OPERATOR_LINK = replace(WITH_CLUSTER_SECRET, name="(the console's link)")
+"""The caller whose token was made with the cluster secret (`config.sign_in`)."""
 
 
 class Users:

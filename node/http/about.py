@@ -17,7 +17,6 @@ from msgspec import Meta
 from allsource.cluster.protocol.user_proof import CERTIFICATE
 from allsource.config.schema import Limits
 from allsource.node.admission.grants import ROLES, Grant, Role
-from allsource.node.admission.users import WITH_CLUSTER_SECRET
 from allsource.node.http import schemas, shapes
 from allsource.node.http.callers import CLIENT_SECRET, Caller, Callers, caller_of
 from allsource.node.http.connection_context import connection_context_of
@@ -214,7 +213,7 @@ def _describe(caller: Caller, mode: AuthMode) -> Me:
         has_ops = user.has("ops") or mode == "optional"  # `Callers.admits_anonymously`
         roles -= {"admin"} if has_ops else {"admin", "ops"}
     else:
-        credential = "cluster_secret" if user is WITH_CLUSTER_SECRET else "none"
+        credential = "cluster_secret" if user.has("admin") else "none"
     return {
         "user": None if user.is_superuser else user.name,
         "auth_mode": mode,

@@ -4,7 +4,8 @@ The first of these credentials that is present decides::
 
     X-Allsource-Signature: ...      signed with the cluster secret (`config.admin_key`): may do everything
     Authorization: Bearer TOKEN     a user's token, or the client secret (or `config.sign_in`), which may
-                                    read, append, consume and delete everything
+                                    read, append, consume and delete everything. A link's token that
+                                    was made with the cluster secret may do everything
     the connection's certificate    names a user
 
 Of the routes, only the probes need no credential. A route's `Operation` gives the role that it requires;
@@ -18,7 +19,7 @@ from __future__ import annotations
 
 import hmac
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, NoReturn
 
 from aiohttp import web
@@ -31,7 +32,13 @@ from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.grants import Grant
 from allsource.node.admission.pipeline import Admission, PortService, UserAdmission
-from allsource.node.admission.users import WITH_CLIENT_SECRET, WITH_CLUSTER_SECRET, User, Users
+from allsource.node.admission.users import (
+    WITH_CLIENT_SECRET,
+    WITH_CLUSTER_SECRET,
+    WITH_OPERATOR_LINK,
+    User,
+    Users,
+)
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.http.bodies import read_ahead
 from allsource.node.http.connection_context import connection_context_of
@@ -120,19 +127,22 @@ async def audited[T](
     act: Awaitable[T],
     user: User | None = None,
     *,
-    repeats: bool = False,
+    is_waiting: Callable[[Exception], bool] | None = None,
 ) -> T:
     """Await `act` and audit its outcome.
 
-    `user` overrides the request's caller. `repeats` marks an action that a program retries every second,
-    whose failures are logged at a limited rate.
+    `user` overrides the request's caller. `is_waiting` marks an action that a program retries every
+    second. It tells which errors only make the program wait; the others are rejections.
     """
     who, address = (user or caller_of(request).user).name, request.remote or ""
     try:
         result = await act
     except Exception as error:  # audit internal errors too: the action may have taken effect
         code = error.code if isinstance(error, AllsourceError) else AllsourceError.code
-        (audit.on_rejected if repeats else audit.acted)(who, address, what, code)
+        if is_waiting is None:
+            audit.acted(who, address, what, code)
+        elif not is_waiting(error):
+            audit.on_rejected(who, address, what, code)
         raise
     audit.acted(who, address, what, "done")
     return result
@@ -159,7 +169,7 @@ class Callers:
         self._accounts = accounts
         self._client_secrets = [secret for secret in client_secrets if secret]
         self._advice = advice if users is None else "`allsource users add` creates a token"
-        self._secrets = secrets
+        self._secrets = [secret for secret in secrets if secret]
         self._audit = audit
 
     def admits_anonymously(self, request: web.Request) -> bool:
@@ -219,7 +229,8 @@ class Callers:
     def lasting_token(self, request: web.Request) -> str:
         """The token that replaces a request's short one (`config.sign_in`); empty if it has none."""
         text = _bearer_in(request) if "Authorization" in request.headers else ""
-        return "".join(lasting_token(text, secret, time.time()) for secret in {*self._client_secrets})
+        secrets = {*self._client_secrets, *self._secrets}
+        return "".join(lasting_token(text, secret, time.time()) for secret in secrets)
 
     def _is_client_secret(self, text: str) -> bool:
         given = text.encode(errors="replace")
@@ -232,6 +243,8 @@ class Callers:
         if self._is_client_secret(text):
             # Event ids derive from the user's name, so it must be the same on a node that requires nothing.
             return Caller(WITH_CLIENT_SECRET if self.users else _ANYBODY.user, CLIENT_SECRET)
+        if any(is_sign_in_token(text, secret, time.time()) for secret in self._secrets):
+            return Caller(WITH_OPERATOR_LINK)
         if self.users is None:
             return None
         user = self.users.now.with_token(text)

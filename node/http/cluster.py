@@ -42,6 +42,7 @@ from allsource.storage.model.errors import (
     MapChanged,
     NoOwner,
     OutcomeUnknown,
+    Unavailable,
 )
 
 CHANGE_BYTES_MAX = 64 << 10
@@ -353,7 +354,8 @@ class MembershipRoutes:
         user = administrator(request, body.data, self.secrets, self.audit, name, "a membership change")
         asked, controller = body.decoded(kind), _joined(self.controller())
         what, change = f"{name} {_subject(asked)}", act(controller, asked)
-        changed = await audited(self.audit, request, what, change, user, repeats=name == "join")
+        is_waiting = partial(_waits_to_join, controller, asked) if isinstance(asked, Newcomer) else None
+        changed = await audited(self.audit, request, what, change, user, is_waiting=is_waiting)
         return _answer(request, changed)
 
 
@@ -429,6 +431,16 @@ async def _join(controller: Controller, asked: Newcomer, *, is_wiped: bool) -> C
             is_wiped=is_wiped,
         )
     )
+
+
+def _waits_to_join(controller: Controller, asked: Newcomer, error: Exception) -> bool:
+    """Whether the node only has to wait: for the cluster, or for the replacement of its lost directory.
+    One that claims the name of a running member at another address is rejected."""
+    if isinstance(error, InvalidRequest) and error.details.get("needs_replacement"):
+        known = controller.map.member(asked.id)
+        is_elsewhere = known is not None and (known.host, known.port) != (asked.host, asked.port)
+        return not (is_elsewhere and asked.id in controller.living())
+    return isinstance(error, Unavailable)
 
 
 def _subject(asked: msgspec.Struct) -> str:

@@ -395,8 +395,8 @@ def test_the_console_link_signs_in_and_only_its_owner_can_read_it(
         output.chmod(0o644)
         monkeypatch.setattr(sys, "stdout", file)
         text = "\n".join(welcome(settings, CONFIG, 1.0, IDS))
-    assert is_sign_in_token(text.partition("/ui/#token=")[2], settings.client_secret, time.time())
-    assert settings.client_secret not in text
+    assert is_sign_in_token(text.partition("/ui/#token=")[2], settings.secret, time.time())
+    assert settings.secret not in text
     assert output.stat().st_mode & 0o777 == 0o600
 
 
@@ -405,8 +405,8 @@ def test_the_console_link_in_a_pipe_expires_soon(monkeypatch: pytest.MonkeyPatch
     with open(reading), open(writing, "w") as pipe:
         monkeypatch.setattr(sys, "stdout", pipe)
         token = "\n".join(welcome(settings, CONFIG, 1.0, IDS)).partition("/ui/#token=")[2]
-    assert is_sign_in_token(token, settings.client_secret, time.time())
-    assert not is_sign_in_token(token, settings.client_secret, time.time() + 3600)
+    assert is_sign_in_token(token, settings.secret, time.time())
+    assert not is_sign_in_token(token, settings.secret, time.time() + 3600)
 
 
 def test_suggested_commands_can_be_typed_as_shown(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -71,6 +71,23 @@ async def test_only_the_probes_and_the_console_need_no_credential(servers: Serve
             assert {"ops", "admin"} & set(me["grants"][0]["roles"]) == {"ops"}
 
 
+@pytest.mark.needs_nodes("a server has no cluster secret")
+async def test_only_a_link_of_the_cluster_secret_has_the_role_admin(
+    servers: Servers, tmp_path: Path
+) -> None:
+    now, secret = int(time.time()), settings_in(tmp_path, 1).secret
+    statuses = {
+        sign_in_token(secret, now + 3600): 200,
+        sign_in_token(secret, now - 1): 401,
+        sign_in_token("", now + 3600): 401,  # there is no previous secret
+        sign_in_token(SECRET, now + 3600): 403,
+        SECRET: 403,
+    }
+    async with running(servers, tmp_path) as http:
+        for token, status in statuses.items():
+            assert (await http.get("/v1/scavenge", headers=bearer(token))).status_code == status
+
+
 class _Ones(dict[str, str]):
     def __missing__(self, key: str) -> str:
         return "1"

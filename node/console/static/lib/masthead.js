@@ -107,7 +107,7 @@ function memberLinks(home) {
 
 function account() {
   const { credential, auth_mode: mode } = me();
-  const user = me().user ?? (credential === "client_secret" && "client secret");
+  const user = me().user ?? { client_secret: "client secret", cluster_secret: "operator" }[credential];
   return [
     user && h("span", { class: "user", title: "The signed-in user" }, name(user)),
     hasToken() && button("Sign out", signOut, { kind: "quiet" }),

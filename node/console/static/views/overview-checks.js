@@ -14,8 +14,8 @@ const MEMBERS_MS = 10_000;
 
 /** Call `callback` with the `Checks` of `overview-health.js`: at once, and after each request until the signal aborts. */
 export function followChecks(callback, signal) {
-  const isOperator = me().unrestricted || can("ops");
-  const seesAllGroups = isOperator || can("consume", "*");
+  const isOperator = can("ops");
+  const seesAllGroups = isOperator || me().unrestricted || can("consume", "*");
   const checks = { groups: [], memberWarnings: [], memberStops: new Map(), backupAgeMs: undefined, pending: new Set(), unchecked: new Set() };
   const report = (part, isComplete) => {
     if (signal.aborted || !cluster()) return;
