@@ -67,6 +67,10 @@ class LazyThread:
             if not attempt.was_opened:
                 attempt.thread.stop(self._disconnect)
 
+    def __getstate__(self) -> dict[str, Any]:
+        """A process that gets the client by `pickle` connects by itself, as a forked child does."""
+        return vars(self) | {"_attempts": {}}
+
     # -- lifecycle
 
     @property
