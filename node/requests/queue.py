@@ -20,8 +20,6 @@ been tested on a free-threaded interpreter.
 Items leave in the order in which they were appended, so each producer's items stay in order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import repeat
 

@@ -17,6 +17,7 @@ import sys
 import textwrap
 import types
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module
 from pathlib import Path
@@ -247,13 +248,13 @@ class UnionFlattener(ast.NodeTransformer):
 
 def expanded(annotation: str, module: str) -> str:
     """An annotation with its type aliases written out, because applications cannot import them."""
-    tree = AliasExpander(module).visit(ast.parse(annotation))
+    tree = AliasExpander(module).visit(ast.parse(annotation.replace("allsource.client.", "")))
     return ast.unparse(UnionFlattener().visit(tree)).replace("'", '"')
 
 
 def parameter_texts(function: Callable[..., Any]) -> Iterator[str]:
     has_star = False
-    for parameter in inspect.signature(function).parameters.values():
+    for parameter in inspect.signature(function, annotation_format=Format.STRING).parameters.values():
         if parameter.name in ("self", "cls"):
             continue
         if parameter.kind is parameter.KEYWORD_ONLY and not has_star:
@@ -279,7 +280,7 @@ def signature(opening: str, function: Callable[..., Any], closing: str = "") -> 
 
 
 def returned(function: Callable[..., Any]) -> str:
-    text = expanded(function.__annotations__["return"], function.__module__)
+    text = expanded(get_annotations(function, format=Format.STRING)["return"], function.__module__)
     if inspect.isgeneratorfunction(inspect.unwrap(function)) and not inspect.isgeneratorfunction(function):
         return re.sub(r"^Iterator", "ContextManager", text)  # @contextmanager keeps the annotation
     return text

@@ -17,12 +17,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 from uuid import UUID
 
 from allsource.eventsourcing.library import (
     HAS_METADATA,
+    DCBAppendCondition,
     DCBEvent,
+    DCBQuery,
     DCBReadResponse,
     DCBRecorder,
     DCBSequencedEvent,
@@ -44,9 +46,6 @@ from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.reads.matching import matches
 from allsource.storage.model.reads.pages import TYPES_MAX
 from allsource.storage.repository import EventStreamRepository
-
-if TYPE_CHECKING:
-    from eventsourcing.dcb.api import DCBAppendCondition, DCBQuery
 
 
 class AllsourceDCBRecorder(DCBRecorder):

@@ -59,7 +59,9 @@ else:  # version 10 has most of them in a module of their own
 
 if TYPE_CHECKING:
     from eventsourcing.dcb.api import (
+        DCBAppendCondition,
         DCBEvent,
+        DCBQuery,
         DCBReadResponse,
         DCBRecorder,
         DCBSequencedEvent,
@@ -83,6 +85,7 @@ else:
             "InfrastructureFactory",
         )
     )
+    DCBAppendCondition, DCBQuery = _dcb["DCBAppendCondition"], _dcb["DCBQuery"]
 
 _SOURCE, _POSITION = (field.name for field in fields(Tracking))
 
@@ -97,8 +100,10 @@ def tracked(tracking: Any) -> tuple[str, int]:
 __all__ = (
     "HAS_METADATA",
     "NO_UUID",
+    "DCBAppendCondition",
     "DCBEvent",
     "DCBInfrastructureFactory",
+    "DCBQuery",
     "DCBReadResponse",
     "DCBRecorder",
     "DCBSequencedEvent",

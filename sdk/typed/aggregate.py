@@ -1,7 +1,5 @@
 """`Aggregate`: loads the state that a stream's events fold to, and runs commands on it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 

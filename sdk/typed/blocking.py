@@ -4,8 +4,6 @@ They run the async classes' coroutines in the caller's thread, over a store whos
 suspending. So `decide`, `evolve` and `metadata` can use thread-local state, such as Django's connections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, cast
 

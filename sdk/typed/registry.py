@@ -10,8 +10,6 @@ type to the next, or to a version of another type. Before the first read, `plan`
 steps ends at a current version.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import sys

@@ -1,7 +1,5 @@
 """`Typed`: a client or a repository that takes and returns values of event classes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, nullcontext
 from functools import partial

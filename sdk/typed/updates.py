@@ -1,7 +1,5 @@
 """The loop of `Aggregate.update` and `Typed.update`: load, decide, append, and retry after a conflict."""
 
-from __future__ import annotations
-
 import inspect
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence

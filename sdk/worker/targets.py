@@ -7,6 +7,7 @@ and use libraries that refuse to work inside a loop, as Django's ORM does.
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -142,7 +143,7 @@ def _expand(name: str, value: Any, stack: ExitStack | AsyncExitStack) -> Iterato
 
 def _takes_no_arguments(value: Any) -> bool:
     try:
-        inspect.signature(value).bind()
+        inspect.signature(value, annotation_format=Format.STRING).bind()  # some cannot be evaluated
     except TypeError, ValueError:
         return False
     return True

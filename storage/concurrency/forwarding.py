@@ -1,15 +1,18 @@
 """Derives the methods of a blocking class from those of its asynchronous counterpart.
 
 A derived method has the parameters and the docstring of the original: type checkers and editors get them
-through `ParamSpec`, and `help` and `inspect.signature` through its attributes. So the two forms of an API
-cannot differ.
+through `ParamSpec`, and `help`, `inspect.signature` and `get_type_hints` through its attributes. So the two
+forms of an API cannot differ.
 """
 
 from __future__ import annotations
 
+from annotationlib import Format, get_annotations
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from functools import wraps
 from inspect import signature
-from typing import Any, Concatenate
+from types import GenericAlias
+from typing import Any, Concatenate, NamedTuple, get_args, get_type_hints
 
 from allsource.storage.concurrency.lazy_thread import LazyThread
 from allsource.storage.concurrency.loop_thread import LoopThread
@@ -45,15 +48,16 @@ def iterating[**P, T](
     method: Callable[Concatenate[Any, P], AsyncGenerator[T]], *, batch: int = 1000
 ) -> Callable[Concatenate[Blocking, P], Iterator[T]]:
     """The form of a method that returns an iterator for `for`. It fetches `batch` items at a time."""
-    item = str(signature(method).return_annotation).removeprefix("AsyncGenerator[").removesuffix(", None]")
-    return _derived(method, lambda thread, items: thread.each(items, batch), f"Iterator[{item}]")
+    item = _return_text(method).removeprefix("AsyncGenerator[").removesuffix("]").removesuffix(", None")
+    returns = _Returns(f"Iterator[{item}]", lambda own: GenericAlias(Iterator, get_args(own)[0]))
+    return _derived(method, lambda thread, items: thread.each(items, batch), returns)
 
 
 def wrapping[**P, T, R](
     method: Callable[Concatenate[Any, P], T], wrapper: Callable[[Any, T], R]
 ) -> Callable[Concatenate[Blocking, P], R]:
     """The form of a method that returns the result in the blocking class `wrapper`."""
-    return _derived(method, wrapper, wrapper.__name__)
+    return _derived(method, wrapper, _Returns(wrapper.__name__, lambda _: wrapper))
 
 
 def parameters_of[**P, R](
@@ -62,7 +66,10 @@ def parameters_of[**P, R](
     """Decorates a method that passes `*arguments` and `**options` on to `method`, and adds to its work."""
 
     def decorate(forward: Callable[..., R]) -> Callable[..., R]:
-        _copy_parameters(method, forward, signature(forward).return_annotation)
+        own = wraps(forward)(lambda: None)  # it keeps the annotations that are replaced below
+        _copy_parameters(
+            method, forward, _Returns(_return_text(own), lambda _: get_type_hints(own)["return"])
+        )
         return forward
 
     return decorate
@@ -76,12 +83,26 @@ def constructor[T, **P](init: Callable[Concatenate[T, P], None], doc: str) -> cl
 
     owner = init.__qualname__.rpartition(".")[0]
     connect.__doc__, connect.__module__, connect.__qualname__ = doc, init.__module__, f"{owner}.connect"
-    vars(connect)["__signature__"] = signature(init).replace(return_annotation=owner)
+    _copy_parameters(init, connect, _Returns(owner, lambda _: init.__globals__[owner]))
     return classmethod(connect)
 
 
+class _Returns(NamedTuple):
+    """The return type of a derived method, where it is not the original's."""
+
+    text: str
+    derive: Callable[[Any], object]
+    """Makes it from the original's."""
+
+
+def _return_text(method: Callable[..., Any]) -> str:
+    return str(get_annotations(method, format=Format.STRING)["return"])
+
+
 def _derived(
-    method: Callable[..., Any], finish: Callable[[LoopThread | LazyThread, Any], Any], returns: str = ""
+    method: Callable[..., Any],
+    finish: Callable[[LoopThread | LazyThread, Any], Any],
+    returns: _Returns | None = None,
 ) -> Callable[..., Any]:
     name = method.__name__
 
@@ -93,7 +114,7 @@ def _derived(
 
 
 def _named_like(
-    method: Callable[..., Any], forward: Callable[..., Any], returns: str = ""
+    method: Callable[..., Any], forward: Callable[..., Any], returns: _Returns | None = None
 ) -> Callable[..., Any]:
     # Not `functools.wraps`: `unittest.mock` follows `__wrapped__`, and would mock a coroutine function.
     for attribute in ("__name__", "__qualname__", "__module__", "__doc__"):
@@ -102,9 +123,20 @@ def _named_like(
     return forward
 
 
-def _copy_parameters(method: Callable[..., Any], forward: Callable[..., Any], returns: str) -> None:
-    original = signature(method)
-    forward.__kwdefaults__ = method.__kwdefaults__
+def _copy_parameters(
+    method: Callable[..., Any], forward: Callable[..., Any], returns: _Returns | None
+) -> None:
+    original = signature(method, annotation_format=Format.STRING)
+
+    def annotate(format: Format, /) -> dict[str, Any]:
+        """The original's annotations. They are evaluated here, because `forward` has other globals."""
+        if format == Format.STRING:
+            texts = get_annotations(method, format=format)
+            return texts | {"return": returns.text} if returns else texts
+        hints = get_type_hints(method, include_extras=True)
+        return hints | {"return": returns.derive(hints["return"])} if returns else hints
+
+    forward.__kwdefaults__, forward.__annotate__ = method.__kwdefaults__, annotate
     vars(forward)["__signature__"] = original.replace(
-        return_annotation=returns or original.return_annotation
+        return_annotation=returns.text if returns else original.return_annotation
     )

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from textwrap import dedent
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
@@ -26,6 +26,7 @@ from allsource.storage.model.stream_names.groups import attempts_mark, stream_of
 from allsource.testing.node import MemoryNode
 from allsource.worker import run_worker
 from allsource.worker.health import health_address
+from allsource.worker.targets import load
 from tests.waiting import DEADLINE_S
 
 
@@ -184,6 +185,14 @@ def test_a_worker_is_not_ready_while_it_waits_for_a_reset_of_the_filter(node, po
         )
         member = client.consumer("g", types=narrow.types)(print)
         assert run_worker([member, Script(check)], health=str(port), stop_timeout_s=DEADLINE_S) == 0
+
+
+def test_the_annotations_of_a_factory_are_not_evaluated():
+    def factory() -> OnlyForTypeCheckers:  # noqa: F821
+        return Waiting()
+
+    with ExitStack() as stack:
+        assert [type(job.value) for job in load(factory, stack)] == [Waiting]
 
 
 def test_a_busy_health_port_is_an_error():

@@ -8,8 +8,6 @@ A heartbeat with `leaves` promises that the member starts no more events. So a m
 in progress confirms a pause with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

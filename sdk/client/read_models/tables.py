@@ -22,7 +22,8 @@ has lost is refused instead of skipping their successors.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from contextlib import suppress
+from typing import Any, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
 from allsource.client.consuming.database_errors import (
@@ -52,7 +53,7 @@ from allsource.client.read_models.sqlite_driver import SqliteDriver
 from allsource.storage.appending.causes import check_batch_may_commit
 from allsource.storage.model.errors import InvalidRequest, StorageFault
 
-if TYPE_CHECKING:
+with suppress(ImportError):  # only an annotation needs it, and some builds of Python lack it
     import sqlite3
 
 TABLE = "allsource_marks"
