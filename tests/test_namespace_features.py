@@ -49,6 +49,8 @@ async def commands_and_snapshots(teams, client, prefix):
     )
     for stream in (f"{prefix}1", f"{{{prefix}7}}/cart"):
         await counts.update(stream, lambda _: Count(2), key="request", fingerprint="2")
+        for decided in (None, Count(3)):
+            assert await counts.update(stream, lambda _, d=decided: d, key="without effect") is None
         assert await counts.take(stream) == await counts.load(stream) == (Count(2), 1)
     for start in ("snapshots-", "snapshots-("):
         (snapshots,) = await client.list_streams(prefix=start + prefix)

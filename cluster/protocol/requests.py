@@ -27,6 +27,7 @@ from allsource.storage.model.appends.append import AppendPart as AppendPart
 from allsource.storage.model.appends.append import AppendRequest as AppendRequest
 from allsource.storage.model.appends.stored_ids import IdsPage as IdsPage
 from allsource.storage.model.appends.stored_ids import LookupIds as LookupIds
+from allsource.storage.model.command_keys import CommandKeys, without_fingerprints
 from allsource.storage.model.deletion.deleted_parts import DeletedPart
 from allsource.storage.model.deletion.erasure_receipt import ErasureReceipt as ErasureReceipt
 from allsource.storage.model.errors import AllsourceError
@@ -378,7 +379,8 @@ class RememberedTimers(NamedTuple):
 class TimersPage(NamedTuple):
     """Streams with their pending timers, as of the partition's position `last_position`. `next_after` is as
     in `StreamsPage`. If asked for, `fired` has what the streams remember, and `index` is the last log
-    index that the page covers completely."""
+    index that the page covers completely. `commands` has the keys of the streams in `fired`, without their
+    fingerprints."""
 
     partition: Natural
     last_position: Natural
@@ -386,6 +388,17 @@ class TimersPage(NamedTuple):
     next_after: str
     fired: _Rows[RememberedTimers] = ()
     index: Natural = 0  # type: ignore[assignment]  # a field, not tuple.index
+    commands: _Rows[CommandKeys] = ()
+
+    def with_remembered(self, records: Sequence[tuple[StreamTimers, int]], index: int) -> TimersPage:
+        """The page with what these timer records remember. Each comes with its timestamp."""
+        fired = tuple([RememberedTimers.of(timers, changed_us) for timers, changed_us in records])
+        commands = [
+            CommandKeys(timers.stream, without_fingerprints(timers.commands))
+            for timers, _ in records
+            if timers.commands
+        ]
+        return self._replace(fired=fired, index=index, commands=tuple(commands))
 
     def timers(self) -> list[PendingTimer]:
         """The timers of all its streams."""

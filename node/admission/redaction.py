@@ -250,6 +250,7 @@ def _readable_timers(rights: Rights, outcome: Result | AllsourceError) -> Result
     return outcome._replace(
         streams=tuple(row for row in outcome.streams if _may_read(rights, row[0])),
         fired=tuple(row for row in outcome.fired if _may_read(rights, row[0])),
+        commands=tuple(row for row in outcome.commands if _may_read(rights, row[0])),
     )
 
 

@@ -12,7 +12,6 @@ from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadDeleted,
     ReadTimers,
-    RememberedTimers,
     TimersPage,
 )
 from allsource.database.pages import SCANNED_MAX, packed
@@ -88,12 +87,12 @@ async def timers_page(store: Store, read: ReadTimers) -> TimersPage:
         pending = [(timers.stream, timers.pending) for timers, _ in records if timers.pending]
         after = read.fired_after
         fired = [
-            RememberedTimers.of(timers, changed_us)
+            (timers, changed_us)
             for timers, changed_us in records
             if after is not None and changed_us > after and (after or remembers_timers(timers))
         ]
         position = _position(read, end, next_append, [row[-1] for row in rows])
-        return TimersPage(partition, position, tuple(pending), next_after, tuple(fired), newest_us)
+        return TimersPage(partition, position, tuple(pending), next_after).with_remembered(fired, newest_us)
 
     return await store.with_labels(page)
 

@@ -1,7 +1,8 @@
 """`Aggregate`: loads the state that a stream's events fold to, and runs commands on it."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from functools import partial
+
+from msgspec import UNSET, UnsetType
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import whole_number
@@ -11,6 +12,7 @@ from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.stream_names.snapshots import SNAPSHOT as SNAPSHOT
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 from allsource.typed.codecs import Codec
+from allsource.typed.commands import Key, Repeated
 from allsource.typed.loading import EVERY, Loader
 from allsource.typed.loading import Loaded as Loaded
 from allsource.typed.registry import UnreadableEvent
@@ -77,7 +79,7 @@ class Aggregate[S, V]:
         A snapshot that is due is taken before this returns. A failure to read or store one is only logged.
         Raises `UnreadableEvent`, `EventsDeleted` for a truncated stream, and the errors of reading it.
         """
-        return (await self._loader.load(stream))[0]
+        return await self._loader.load(stream)
 
     async def update(
         self,
@@ -85,7 +87,7 @@ class Aggregate[S, V]:
         decide: Decide[S, V],
         *,
         expected_version: Expectation = "any",
-        key: str | None = None,
+        key: Key | UnsetType | None = UNSET,
         fingerprint: str | bytes | None = None,
         attempts: int = ATTEMPTS,
     ) -> AppendResult | None:
@@ -98,34 +100,33 @@ class Aggregate[S, V]:
         `attempts` conflicts raises `WrongExpectedVersion`, and so does a stream that does not have the
         `expected_version`.
 
-        If a call with this `key` has stored events in the stream, the result is that call's, with
-        `duplicate` set, and nothing is decided or checked. If both calls have a `fingerprint`, such as the
-        request's body, and the two differ, it raises `KeyReused`. With a key, an append with an unknown
-        outcome is repeated up to `attempts` times. Without one, it raises `OutcomeUnknown` at once. It
-        raises `InvalidRequest` for a `fingerprint` without a key, and for a key whose decision only changes
-        timers.
+        If a call with this `key` has succeeded on the stream, the result is that call's, None or with
+        `duplicate` set, and nothing is decided or checked. Of the calls without events, a stream remembers
+        the last 256. If both calls have a `fingerprint`, such as the request's body, and the two differ, it
+        raises `KeyReused`. With a key, an append with an unknown outcome is repeated up to `attempts`
+        times. Without one, it raises `OutcomeUnknown` at once. None and an empty text are no key. A
+        `fingerprint` without the argument `key` raises `InvalidRequest`.
         """
         check_stream_id(stream)
         expected, events = parse_expected(expected_version), self._events
         command = events._command(stream, key, fingerprint, attempts)
 
-        async def load() -> Loaded[S] | AppendResult:
+        async def load() -> Loaded[S] | Repeated:
             try:
-                loaded, history = await self._loader.load(stream)
+                loaded = await self._loader.load(stream)
             except UnreadableEvent, EventsDeleted:  # the key's events may be erased or deleted
-                if command and (stored := await command.earlier_result()):
-                    return stored
+                if command and (earlier := await command.earlier()):
+                    return earlier
                 raise
             # After the load, because the state must not include this command's events.
-            if command and command.may_be_in(history) and (stored := await command.earlier_result()):
-                return stored
+            if command and (earlier := await command.earlier()):
+                return earlier
             if not is_met(expected, loaded.version):
                 raise WrongExpectedVersion(stream, show_expected(expected), loaded.version)
             return loaded
 
-        def store(decision: Decision[V], version: int) -> Awaitable[AppendResult]:
-            append = partial(events.append, stream, expected_version=version)
-            return events._store(stream, decision, command, append)
+        def store(decision: Decision[V], version: int) -> Awaitable[AppendResult | None]:
+            return events._store(stream, decision, command, expected_version=version)
 
         return await update(events.base, events._runner, stream, load, decide, store, attempts)
 

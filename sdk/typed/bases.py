@@ -66,7 +66,7 @@ async def append(
     fail_if: Condition | None = None,
 ) -> AppendResult:
     """Append to one or more streams atomically."""
-    if len(parts) == 1:  # so that `telemetry` sees the stream
+    if len(parts) == 1 and parts[0]._commands is None:  # so that `telemetry` sees the stream
         (part,) = parts
         return await base.append(
             *part, expected_tag=expected_tag, marks=marks, fail_if=fail_if, **vars(part)

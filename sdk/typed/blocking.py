@@ -7,6 +7,8 @@ suspending. So `decide`, `evolve` and `metadata` can use thread-local state, suc
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
+from msgspec import UNSET, UnsetType
+
 from allsource.storage.concurrency.forwarding import Blocking, parameters_of
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import describe_value
@@ -17,6 +19,7 @@ from allsource.storage.model.reads.whole import ALL
 from allsource.storage.subscriptions.subscription import OnDeleted
 from allsource.typed.aggregate import Aggregate, Loaded
 from allsource.typed.codecs import Codec
+from allsource.typed.commands import Key
 from allsource.typed.registry import EventTypes, Recorded
 from allsource.typed.runners import ThreadRunner
 from allsource.typed.store import Typed
@@ -76,7 +79,7 @@ class BlockingTyped[V]:
         decide: Callable[[list[V]], Decided[V]],
         *,
         last: int | None = None,
-        key: str | None = None,
+        key: Key | UnsetType | None = UNSET,
         fingerprint: str | bytes | None = None,
         attempts: int = ATTEMPTS,
     ) -> AppendResult | None:
@@ -149,7 +152,7 @@ class BlockingAggregate[S, V]:
         decide: Callable[[S], Decided[V]],
         *,
         expected_version: Expectation = "any",
-        key: str | None = None,
+        key: Key | UnsetType | None = UNSET,
         fingerprint: str | bytes | None = None,
         attempts: int = ATTEMPTS,
     ) -> AppendResult | None:

@@ -92,13 +92,13 @@ class Loader[S, V]:
         """A stream with fewer events is short."""
         self._expects_short = True
 
-    async def load(self, stream: str) -> tuple[Loaded[S], list[Event] | None]:
-        """The state, and all events that the stream has ever had if it is short."""
+    async def load(self, stream: str) -> Loaded[S]:
+        """See `Aggregate.load`."""
         if self._expects_short and (events := await self._read_short(stream)) is not None:
             state, evolve, to_value = self._initial(), self._evolve, self._events.types.to_value
             for event in events:
                 state = evolve(state, to_value(event))
-            return Loaded(state, len(events)), events
+            return Loaded(state, len(events))
         now = await self._current(stream)
         self._expects_short = (
             now.loaded.version < self._short_end and now.snapshot.removals.first_version == 1
@@ -114,7 +114,7 @@ class Loader[S, V]:
                 self._warn_once(error)
             except Exception as error:  # the state is right without a snapshot
                 _log.warning("no snapshot of %s was taken: %s", stream, fault(error))
-        return now.loaded, None
+        return now.loaded
 
     async def _read_short(self, stream: str) -> list[Event] | None:
         """None if the stream is long, or has lost events."""

@@ -24,18 +24,13 @@ from allsource.storage.model.reads.whole import ALL, MemoryBound
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages
-from allsource.typed.commands import KeyedCommand
+from allsource.typed.commands import Key, KeyedCommand, Repeated
 from allsource.typed.equal_retries import as_stored
 from allsource.typed.matching_events import read_all, read_newest
 from allsource.typed.registry import EventTypes, Recorded, UnreadableEvent
 from allsource.typed.runners import Runner
 from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
 from allsource.typed.updates import Values as Values
-
-_METADATA_WITHOUT_EVENTS = (
-    "`metadata` is for the append's events, and it has only timers. Give the metadata to a timer's event"
-    " with types.to_event"
-)
 
 
 class TypedBatch[V](NamedTuple):
@@ -194,17 +189,16 @@ class Typed[V]:
         cancel_timers: Iterable[str] = (),
     ) -> AppendResult:
         """Append one or more values to a stream atomically, each with `metadata`. The other arguments are
-        those of `Client.append`. The event of a timer may be a value too. A type in `fail_if` must
-        be registered, and includes its former names.
+        those of `Client.append`. The event of a timer may be a value too, and gets the `metadata` if the
+        append has only timers. A type in `fail_if` must be registered, and includes its former names.
 
         After `OutcomeUnknown` it is safe to append the same *events* again, but not the same values,
         because each call gives them new ids. To retry, create the events once with `types.to_event` and
         append those. An exact `expected_version` rejects the new events if the first ones were stored, but
         a caller that then decides again acts twice.
         """
-        events, timers = self._events(values, metadata), self._timers(timers)
-        if metadata and timers and not events:
-            raise InvalidRequest(_METADATA_WITHOUT_EVENTS)
+        events = self._events(values, metadata)
+        timers = self._timers(timers, None if events else metadata)
         part = StreamAppend(
             stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
         )
@@ -225,11 +219,9 @@ class Typed[V]:
         for part in parts:
             stream, values, expected = part
             options = vars(part) if isinstance(part, StreamAppend) else {}
-            if "timers" in options:
-                options = options | {"timers": self._timers(options["timers"])}
             packed.append(StreamAppend(stream, self._events(values, metadata), expected, **options))
-        if metadata and any(part.timers for part in packed) and not any(part.events for part in packed):
-            raise InvalidRequest(_METADATA_WITHOUT_EVENTS)
+        of_timers = None if any(part.events for part in packed) else metadata
+        packed = [part._replace(timers=self._timers(part.timers, of_timers)) for part in packed]
         return await self._append(packed, expected_tag, marks, fail_if)
 
     async def _append(
@@ -259,7 +251,7 @@ class Typed[V]:
         decide: Decide[list[V], V],
         *,
         last: int | None = None,
-        key: str | None = None,
+        key: Key | UnsetType | None = UNSET,
         fingerprint: str | bytes | None = None,
         attempts: int = ATTEMPTS,
     ) -> AppendResult | None:
@@ -283,19 +275,19 @@ class Typed[V]:
         renames = self.types._renames
         renames.check_query(items, "the query")
 
-        async def load() -> tuple[list[V], Condition] | AppendResult:
+        async def load() -> tuple[list[V], Condition] | Repeated:
             if count is None:
                 found = await read_all(self.base, renames, tag, items)
             else:
                 found = await read_newest(self.base, self._runner, renames, tag, items, count)
             # After the read, because `decide` must not see this command's events.
-            if command and (stored := await command.earlier_result()):
-                return stored
+            if command and (earlier := await command.earlier()):
+                return earlier
             values = [self.types.to_value(event) for event in found.events]
             return values, Condition(items, found.last_number, history=found.history)
 
-        def store(decision: Decision[V], condition: Condition) -> Awaitable[AppendResult]:
-            return self._store(stream, decision, command, partial(self.append, stream, fail_if=condition))
+        def store(decision: Decision[V], condition: Condition) -> Awaitable[AppendResult | None]:
+            return self._store(stream, decision, command, fail_if=condition)
 
         distinct = list(dict.fromkeys(items))
         return await update(
@@ -312,34 +304,43 @@ class Typed[V]:
 
     def _command(self, stream: str, key: object, fingerprint: object, attempts: int) -> KeyedCommand | None:
         """None for a call without a key. Raises `InvalidRequest`."""
-        if key is not None:
-            return KeyedCommand(self.base, stream, key, fingerprint, attempts)
-        if fingerprint is not None:
+        if key is UNSET and fingerprint is not None:
             raise InvalidRequest(
                 "a fingerprint without a key does not keep a repeated command from acting twice. Pass `key`"
-                " too, or neither"
+                " too, which may be None"
             )
-        return None
+        if key in (UNSET, None, ""):
+            return None
+        return KeyedCommand(self.base, stream, key, fingerprint, attempts)
 
-    def _store(
+    async def _store(
         self,
         stream: str,
         decision: Decision[V],
         command: KeyedCommand | None,
-        append: Callable[..., Awaitable[AppendResult]],
-    ) -> Awaitable[AppendResult]:
-        """Call `append` with the decision's fields. With a key, the values become events first, because a
-        retry needs the same ids."""
+        expected_version: Expectation = "any",
+        fail_if: Condition | None = None,
+    ) -> AppendResult | None:
+        """Append the decision. With a key, the values become events first, because a retry needs the same
+        ids."""
+        has_values = type(decision.values) not in (list, tuple) or bool(decision.values)
+        is_empty = not (has_values or decision.timers or decision.cancel_timers)
+        append = partial(self.append, stream, expected_version=expected_version, fail_if=fail_if)
         if command is None:
-            return append(**vars(decision))
-        arguments = vars(decision) | {"timers": self._timers(decision.timers)}
-        if not (events := self._events(arguments.pop("values"), decision.metadata)):
-            raise InvalidRequest(
-                "a key is stored with an event, and this decision only changes timers, so a repeated"
-                " command would change them again. Add an event to the decision, or drop `key`"
-            )
-        arguments["metadata"] = None
-        return command.store(events, partial(append, **arguments))
+            return None if is_empty else await append(**vars(decision))
+        if has_values:
+            arguments = vars(decision) | {"timers": self._timers(decision.timers), "metadata": None}
+            events = self._events(arguments.pop("values"), decision.metadata)
+            return await command.store(events, partial(append, **arguments))
+        part = StreamAppend(
+            stream,
+            [],
+            expected_version,
+            labels=() if is_empty else decision.labels,
+            timers=self._timers(decision.timers, decision.metadata),
+            cancel_timers=decision.cancel_timers,
+        )
+        return await command.store_without_events(part, partial(self._append, [part], None, (), fail_if))
 
     def _matched_by(self, query: Sequence[Match], decision: Decision[V]) -> list[Match]:
         """The items that the decision's events match."""
@@ -347,13 +348,13 @@ class Typed[V]:
         labels = labels_of("labels", decision.labels)
         return [item for item in query if any(matches([item], labels, type_) for type_ in types)]
 
-    def _timers(self, timers: Any) -> Any:
+    def _timers(self, timers: Any, metadata: Mapping[str, Any] | None = None) -> Any:
         """The timers with events in the place of values. The store rejects an invalid argument."""
         if isinstance(timers, str | bytes) or not isinstance(timers, Iterable):
             return timers
         return tuple(
-            timer._replace(event=self.types.to_event(timer.event))
-            if isinstance(timer, Timer) and not isinstance(timer.event, NewEvent)
+            timer._replace(event=self._event(timer.event, metadata or None))
+            if isinstance(timer, Timer)
             else timer
             for timer in ([timers] if isinstance(timers, Timer) else timers)
         )
@@ -366,12 +367,14 @@ class Typed[V]:
             several = values
         else:
             several = [values]
-        if metadata is not None and any(isinstance(value, NewEvent) for value in several):
+        return [self._event(value, metadata) for value in several]
+
+    def _event(self, value: Any, metadata: Mapping[str, Any] | None) -> NewEvent:
+        if not isinstance(value, NewEvent):
+            return self.types.to_event(value, metadata)
+        if metadata is not None:
             raise InvalidRequest("a NewEvent has its own metadata: give it to types.to_event")
-        return [
-            value if isinstance(value, NewEvent) else self.types.to_event(value, metadata)
-            for value in several
-        ]
+        return value
 
     async def read_stream(
         self,

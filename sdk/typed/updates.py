@@ -25,6 +25,7 @@ from allsource.storage.model.partition import tag_of
 from allsource.storage.model.timers import TIMERS_UNCHANGED, Timer
 from allsource.typed import command_queue
 from allsource.typed.bases import Base
+from allsource.typed.commands import Repeated
 from allsource.typed.runners import Runner
 
 type Values[V] = V | NewEvent | Sequence[V | NewEvent]
@@ -66,16 +67,16 @@ async def update[S, G, V](
     base: Base,
     runner: Runner,
     stream: str,
-    load: Callable[[], Awaitable[tuple[S, G] | AppendResult]],
+    load: Callable[[], Awaitable[tuple[S, G] | Repeated]],
     decide: Decide[S, V],
-    append: Callable[[Decision[V], G], Awaitable[AppendResult]],
+    append: Callable[[Decision[V], G], Awaitable[AppendResult | None]],
     attempts: int,
     *,
     query: Sequence[Match] = (),
     matched_by: Callable[[Decision[V]], Iterable[Match]] = lambda _: (),
 ) -> AppendResult | None:
     """`load` returns the state, and the expectation under which `append` stores a decision on that state.
-    If it returns a result instead, the command was run before.
+    If it returns `Repeated` instead, the command was run before.
 
     Only a conflict of that append is retried. After `OutcomeUnknown`, a second decision could act twice.
 
@@ -99,8 +100,8 @@ async def update[S, G, V](
             for match in items if uncounted == 1 else ():
                 queues.append(await command_queue.enter((key, match), runner.new_waiter, is_shared=False))
             queues.append(await command_queue.enter(key, runner.new_waiter, is_shared=is_shared))
-            if isinstance(loaded := await load(), AppendResult):
-                return loaded
+            if isinstance(loaded := await load(), Repeated):
+                return loaded.result
             state, expectation = loaded
             decision = await _decision_of(decide(state))
             try:
@@ -170,19 +171,17 @@ async def _decision_of(decided: Any) -> Decision[Any]:
 async def _store[V, G](
     base: Base,
     stream: str,
-    append: Callable[[Decision[V], G], Awaitable[AppendResult]],
+    append: Callable[[Decision[V], G], Awaitable[AppendResult | None]],
     decision: Decision[V],
     expectation: G,
 ) -> AppendResult | None:
-    """Append the decision, unless it is empty.
+    """Append the decision.
 
     It cancels all `clear_timers`, and repeats the append without those that the store reports as fired. The
     store checks the expectation first, so a firing that has changed the state is a conflict instead.
     """
     if not decision.clear_timers:
-        has_no_values = type(decision.values) in (list, tuple) and not decision.values
-        is_empty = has_no_values and not (decision.timers or decision.cancel_timers)
-        return None if is_empty else await append(decision, expectation)
+        return await append(decision, expectation)
     required = _names("cancel_timers", decision.cancel_timers)
     optional = [name for name in _names("clear_timers", decision.clear_timers) if name not in required]
     while True:

@@ -649,7 +649,8 @@ class LogRepository(EventStreamRepository):
         partition = self._holder_of(request.stream)
         bound = self._end(partition).last_index
         page = self._reader.look_up(request, partition, bound, self._scavenger.window_start_us())
-        await self._wait_until_durable(partition, max([each.index for each in page.appends], default=0))
+        newest = bound if page.command else max([each.index for each in page.appends], default=0)
+        await self._wait_until_durable(partition, newest)
         if page.answered < len(request.ids):
             await asyncio.sleep(0)  # a long lookup must not block the loop
         return page

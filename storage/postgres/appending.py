@@ -207,7 +207,7 @@ class Appending:
         if not self.has_label_tables:
             self.has_label_tables = (await connection.fetch(f"SELECT {HAS_LABEL_TABLES}"))[0][0]
         first = max(condition.after, self.checked_to) + 1
-        read = ReadTag(tag_of(self.request.parts[0].stream), first, 1, query=condition.query)
+        read = ReadTag(tag_of(self.request.condition_streams()[0]), first, 1, query=condition.query)
         found = await search(connection, read, has_label_tables=self.has_label_tables)
         if found.events:
             return Matched(found.events[0].tag_number, 0)
@@ -244,7 +244,10 @@ class Appending:
         command = deletion_in(self.request)
         log, position, newest_us = await self._lock_and_read(connection, command)
         condition = self.request.condition
-        if condition is not None and condition.after < log.tags[tag_of(self.request.parts[0].stream)]:
+        if (
+            condition is not None
+            and condition.after < log.tags[tag_of(self.request.condition_streams()[0])]
+        ):
             log = replace(log, match=await self._search(connection))
         decision = decide(self.request, self.checked, log, may_skip=True)
         # `with_timers` can turn any decision into a write, so each needs a time.
@@ -329,7 +332,7 @@ class Appending:
         self, connection: Any, command: Deletion | None
     ) -> tuple[LockedState, int, int]:
         """Lock the partition, and return its state, last position and last timestamp."""
-        streams = [part.stream for part in self.request.parts] + ([command.stream] if command else [])
+        streams = self.request.condition_streams() + ([command.stream] if command else [])
         ids = [UUID(bytes=part.first_id) for part in self.checked]
         tags = list({tag for stream in streams if "{" in stream and (tag := tag_of(stream))})
         streams += [check.stream for check in self.request.checks]

@@ -145,9 +145,8 @@ async def erased_timers(fetch: Fetch, partition_count: int) -> AsyncIterator[tup
 
 
 async def may_exist(connection: Any, command: Deletion) -> bool:
-    """Whether there may be timers that the deletion cancels. Call it with the partition's lock."""
-    can_cancel = command.cancels_timers or bool(command.timer_labels)
-    return can_cancel and bool(await connection.fetchval(EVER_USED))
+    """Whether there may be a record that the deletion changes. Call it with the partition's lock."""
+    return command.changes_timer_record and bool(await connection.fetchval(EVER_USED))
 
 
 async def needs_barrier(connection: Any, partition: int) -> bool:

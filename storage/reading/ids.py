@@ -21,6 +21,7 @@ from allsource.storage.model.timer_state.timer_scan import finished
 from allsource.storage.reading.committed import began_with_kept_ids, was_deleted_by
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.runs import PageBuilder
+from allsource.storage.reading.timers import timers_at
 
 WORK_BYTES = 4 << 20
 """The entry memory and unpacked chunks that one page examines. That takes about 10 ms."""
@@ -57,7 +58,10 @@ def ids_page(
             appends[place] = None if finished(expiry) else fetched[place.index].stored(place.ordinal)
         page.add(appends[place])
     has_lost = request.keeps_ids and records.state_at(request.stream, bound)[0].first_version > 1
-    return page.page(has_lost and began_with_kept_ids(log, partition, request.stream, records.lookups))
+    found = page.page(has_lost and began_with_kept_ids(log, partition, request.stream, records.lookups))
+    if found.may_be_command(request):
+        return found.with_command(request, timers_at(log, partition, request.stream, bound)[0].commands)
+    return found
 
 
 class IdLookup:

@@ -147,6 +147,8 @@ class Model:
     """By stream without a pending timer, unless a restore has warned that it may be wrong."""
     commands: dict[bytes, tuple[str, Pending | None]] = field(default_factory=dict)
     """By `key_of` an event, the stream whose timer the scheduler sets or cancels for it."""
+    keys_without_events: set[tuple[str, str]] = field(default_factory=set)
+    """The stream and the key of each command that has changed nothing."""
     charged: tuple[int, int] = (0, 0)
     """The least and the most bytes that the user with the quota has stored."""
     removed_timers: list[bytes] = field(default_factory=list)

@@ -11,6 +11,7 @@ import json
 import re
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
@@ -41,7 +42,7 @@ from allsource.client import (
 from allsource.node.replica import scavenger
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import as_datetime, rfc3339
-from allsource.typed import Aggregate, Decision, Typed
+from allsource.typed import Aggregate, Decision, ErasedEvent, Typed
 from allsource.typed.commands import id_of_key
 from tests.lifecycle import batches, oracle, outbox, quotas, scheduler, snapshots, timers
 from tests.lifecycle.applications import (
@@ -244,6 +245,7 @@ async def command(world: World, stream: str, key: str) -> None:
     labels = (world.random.randbytes(16).hex(),)
     events = Typed(world.client, binary_types())
     aggregate = Aggregate(events, Stream, lambda state, _: state, every=0, on_deleted="skip")
+    await _command_without_effect(world, aggregate, stream, f"{key} without effect")
     has_ended = stream in world.model.ended and stream not in world.model.timers
     decision = Decision(event, clear_timers=[timers.NAME] if has_ended else [])
     with context(labels=labels):
@@ -260,6 +262,20 @@ async def command(world: World, stream: str, key: str) -> None:
     else:
         was_stored = any(each.id == id_of_key(stream, key) for each in world.model.events.values())
         require(was_stored, f"a new command for {stream} counts as stored")
+
+
+async def _command_without_effect(
+    world: World, aggregate: Aggregate[Any, Any], stream: str, key: str
+) -> None:
+    """It is decided once (rule 153). A restore can lack the timer record, if that was scavenged."""
+    decided: list[object] = []
+    known = world.model.keys_without_events
+    with suppress(ErasedEvent):  # it is raised only if the key is unknown
+        await aggregate.update(stream, decided.append, key=key)
+        is_right = (stream, key) not in known or not decided or world.model.is_restored
+        require(is_right, f"the command {key!r} of {stream} is decided again")
+        world.seen["command without effect repeated"] += not decided
+        known.add((stream, key))
 
 
 @step(4, stream=tuple(SEATS), then=("keep", "keep", "erase", "delete"))
@@ -1207,7 +1223,7 @@ async def migrate(world: World, keep_times: bool = False) -> None:
     await export(world)
     file, old = world.cluster.export, deepcopy(world.model)
     model = Model(len(world.clusters), old.events, old.streams, timers=old.timers, ended=old.ended)
-    model.commands = old.commands
+    model.commands, model.keys_without_events = old.commands, old.keys_without_events
     running = await change_cluster(world, model, world.new_cluster())
     await world.run("import", file, "--keep-times" if keep_times else "--new-times")
     outbox.release(world)

@@ -91,7 +91,7 @@ def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
     assert not outcome.failure, outcome.report("scripts/lifecycle --backend database")
     assert outcome.calls == steps
     assert outcome.seen["timer fired"] == 2
-    assert outcome.seen["command repeated"] == 2
+    assert outcome.seen["command repeated"] == outcome.seen["command without effect repeated"] == 2
     assert outcome.seen["record of an erasure moved"]
     assert outcome.seen["parked event replayed"] == 4
     assert outcome.seen["event expired"] == 8
@@ -141,7 +141,7 @@ def test_a_command_acts_once_whatever_happens_to_its_stream() -> None:
     )
     outcome = run(0, parse(f"{steps}; scavenge(); command('order-1', 'first')"))
     assert not outcome.failure, outcome.report("scripts/lifecycle")
-    assert outcome.seen["command repeated"] == 4
+    assert outcome.seen["command repeated"] == outcome.seen["command without effect repeated"] == 4
 
 
 @pytest.mark.parametrize("how", ["erase", "delete"])

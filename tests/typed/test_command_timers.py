@@ -64,7 +64,8 @@ async def test_clear_timers_cancels_the_pending_timers_and_ignores_the_others(or
     assert await sums.load(STREAM) == (Sum(12), 3)
 
 
-@pytest.mark.parametrize(("values", "query"), [(OrderPaid(1), None), ([], None), (OrderPaid(1), Match())])
+@pytest.mark.parametrize("query", [None, Match()])
+@pytest.mark.parametrize("values", [OrderPaid(1), []])
 async def test_a_command_decides_again_if_a_timer_fires_after_the_load(orders, sums, values, query):
     states = []
 
@@ -111,27 +112,6 @@ async def test_a_key_resolves_an_unknown_outcome_with_the_same_timers(orders, su
 
 
 @pytest.mark.parametrize(
-    ("decision", "arguments", "named"),
-    [
-        (Decision([], timers=[FEE]), {"key": "k"}, "`key`"),
-        (Decision([], cancel_timers=["fee"]), {"key": "k"}, "`key`"),
-        (Decision([], clear_timers=["fee"]), {"key": "k"}, "`key`"),
-        (Decision([], timers=[FEE], metadata={"a": 1}), {}, "`metadata`"),
-        (OrderPaid(1), {"fingerprint": "f"}, "`key`"),
-    ],
-)
-async def test_an_argument_that_would_have_no_effect_is_rejected(decision, arguments, named):
-    async with open_repository("memory://") as events:
-        orders = Typed(events, order_types())
-        with pytest.raises(InvalidRequest, match=named):
-            await Aggregate(orders, Sum, Sum.after).update(STREAM, lambda _: decision, **arguments)
-        with pytest.raises(InvalidRequest, match=named):
-            await orders.update(STREAM, Match(), lambda _: decision, **arguments)
-        assert not await events.timers(STREAM)
-        assert not await events.list_streams(prefix=STREAM)
-
-
-@pytest.mark.parametrize(
     ("decision", "arguments"),
     [
         (Decision(OrderPaid(1), timers=[FEE], metadata={"a": 1}), {"key": "k", "fingerprint": "f"}),
@@ -147,9 +127,19 @@ async def test_a_command_whose_arguments_have_their_effect_is_accepted(decision,
         assert len(await events.timers(STREAM)) == len(decision.timers if decision else ())
 
 
-async def test_metadata_is_rejected_only_if_no_part_has_events():
+async def test_an_append_of_timers_alone_gives_them_its_metadata():
     async with open_repository("memory://") as events:
         orders, timers = Typed(events, order_types()), StreamAppend(STREAM, [], timers=[FEE])
-        await orders.append_many([timers, ("other-{t}", OrderPaid(1), "any")], metadata={"a": 1})
-        with pytest.raises(InvalidRequest, match="`metadata`"):
-            await orders.append_many([timers], metadata={"a": 1})
+        sums = Aggregate(orders, Sum, Sum.after)
+
+        async def metadata():
+            return [timer.event.metadata for timer in await events.timers(STREAM)]
+
+        await orders.append_many([timers, ("other-{t}", OrderPaid(1), "any")], metadata={"a": 0})
+        assert await metadata() == [b""]
+        await orders.append_many([timers], metadata={"a": 1})
+        assert await metadata() == [b'{"a":1}']
+        for number, key in [(2, None), (3, "k")]:
+            decision = Decision([], timers=[FEE], metadata={"a": number})
+            await sums.update(STREAM, lambda _, decision=decision: decision, key=key)
+            assert await metadata() == [b'{"a":%d}' % number]

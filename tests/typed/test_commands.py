@@ -87,13 +87,8 @@ async def test_simultaneous_calls_with_one_key_store_one_decision(sums):
     assert (await sums.load("s")).version == 1
 
 
-async def test_a_call_without_events_does_not_use_up_its_key(sums):
-    assert await sums.update("s", lambda _: None, key="k") is None
-    assert not (await sums.update("s", pay(1), key="k")).duplicate
-
-
 async def test_an_invalid_key_or_a_second_id_is_rejected(sums):
-    for key in ("", 7):
+    for key in (b"k", True):
         with pytest.raises(InvalidRequest, match="key"):
             await sums.update("s", never, key=key)
     with pytest.raises(InvalidRequest, match="id"):
@@ -198,14 +193,16 @@ async def test_an_invalid_fingerprint_is_rejected(sums):
 
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("events", [0, 10])
-async def test_a_command_on_a_short_stream_is_one_read_and_one_append(allsource_node, key, events):
+async def test_a_command_on_a_short_stream_is_one_read_and_one_append_and_a_key_adds_a_lookup(
+    allsource_node, key, events
+):
     async with allsource_node.client(timeout_s=60) as client:
         orders = Typed(client, order_types())
         for _ in range(events):
             await orders.append("s", OrderPaid(1))
         orders = Typed(calls := Recording(client), order_types())
         await Aggregate(orders, Sum, Sum.after).update("s", pay(1), key=key)
-        assert calls.names == ["read_stream", "append"]
+        assert calls.names == ["read_stream", *["lookup"] * bool(key), "append"]
 
 
 async def test_long_streams_cost_no_read_of_their_beginning(base):

@@ -114,6 +114,7 @@ def _histories_in(page: TimersPage, selection: Selection) -> list[EndedTimers]:
     for timer in page.timers():
         if not _is_selected(timer, selection):
             omitted[timer.stream][key_of(timer.name)] = key_of(timer.event.id)
+    commands = dict(page.commands)
     return [
         EndedTimers(
             row.stream,
@@ -124,6 +125,7 @@ def _histories_in(page: TimersPage, selection: Selection) -> list[EndedTimers]:
             cleared=row.cleared,
             edition=row.edition,
             retired=row.retired,
+            commands=commands.get(row.stream, msgspec.UNSET),
             omitted=b"".join(name_key + id_key for name_key, id_key in omitted[row.stream].items()),
         )
         for row in page.fired

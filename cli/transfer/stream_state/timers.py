@@ -56,6 +56,7 @@ from allsource.client import AppendResult, Client, NotFound, PendingTimer, Timer
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.appends.append_fields import UNDATED_US
+from allsource.storage.model.command_keys import CommandKeys, check_rows
 from allsource.storage.model.errors import (
     AccessDenied,
     InvalidRequest,
@@ -104,6 +105,8 @@ def _ended_in(record: Record) -> EndedTimers:
     check_may_have_timers(ended.stream)
     for reach in ended.reaches:
         check_stream_id(reach.stream)
+    if ended.commands:
+        check_rows(ended.commands)
     return ended
 
 
@@ -113,6 +116,7 @@ class _History(NamedTuple):
     request: FiredTimers
     reaches: tuple[ExportedReach, ...]
     place: Place
+    commands: bytes
 
 
 def _request_for(ended: EndedTimers, previous_line: _History | None) -> FiredTimers:
@@ -238,7 +242,9 @@ class InputTimers:
         if "ended_timers" in fields_of(record):
             ended = _ended_in(record)
             request = _request_for(ended, self._histories.get(ended.stream))
-            self._histories[ended.stream] = _History(request, ended.reaches, record.place)
+            self._histories[ended.stream] = _History(
+                request, ended.reaches, record.place, ended.commands or b""
+            )
             self._history_lines += 1
             return
         timer = timer_in(record)
@@ -309,7 +315,7 @@ class InputTimers:
                 # Cancel the unlisted timers whose originals have fired.
                 request = await end_fired(client, request, unlisted.get(stream, ()))
                 request = request._replace(reaches=events.reaches(history.reaches))
-                await self._store_ended(destination, request, history.place, keep_times=keep_times)
+                await self._store_ended(destination, request, history, keep_times=keep_times)
             await self._set_pending(destination, stream)
             progress.passed(1, progress.events / len(streams))
 
@@ -407,14 +413,18 @@ class InputTimers:
         return history._replace(cancelled=tuple(key for key in keys if key not in fired_or_pending))
 
     async def _store_ended(
-        self, destination: Destination, ended: FiredTimers, place: Place, *, keep_times: bool
+        self, destination: Destination, ended: FiredTimers, line: _History, *, keep_times: bool
     ) -> None:
-        """Send a stream's past timers to the cluster."""
-        request = AppendRequest((), timestamp_us=UNDATED_US if keep_times else None, fired_timers=ended)
+        """Send a stream's past timers, and the keys of its commands, to the cluster."""
+        empty = AppendRequest((), timestamp_us=UNDATED_US if keep_times else None)
+        requests = [empty._replace(fired_timers=ended)]
+        if line.commands:
+            requests.append(empty._replace(commands=CommandKeys(ended.stream, line.commands)))
         try:
-            await destination.retrying(destination.client._append_reserved, request, CALL_S)
+            for request in requests:
+                await destination.retrying(destination.client._append_reserved, request, CALL_S)
         except Rejected as error:
-            raise at_line(place, error) from None
+            raise at_line(line.place, error) from None
 
     async def _set_copies(
         self, client: Client, stream: str, timers: list[PendingTimer]

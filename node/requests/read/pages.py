@@ -28,7 +28,6 @@ from allsource.cluster.protocol.requests import (
     ReadStats,
     ReadStream,
     ReadTimers,
-    RememberedTimers,
     StatsPage,
     StreamPage,
     StreamsPage,
@@ -193,11 +192,11 @@ class Pages(LogReader):
         if (after := request.fired_after) is None:
             return TimersPage(partition, last, pending, next_after)
         fired = [
-            RememberedTimers.of(each, changed_us)
+            (each, changed_us)
             for each, changed_us, index in streams
             if index > after and (after or remembers_timers(each))
         ]
-        return TimersPage(partition, last, pending, next_after, tuple(fired), point.whole_index)
+        return TimersPage(partition, last, pending, next_after).with_remembered(fired, point.whole_index)
 
     def _deleted(self, request: ReadDeleted, bound: int, so_far: Continuation | None) -> DeletedPage:
         partition, first, last, tag, prefix, prefixes, _, _ = request

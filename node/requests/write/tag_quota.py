@@ -38,8 +38,8 @@ def charge_quota(
     exceed `bytes_max`. The timers that its `request` changes count now, and not when they fire.
 
     An append that only removes timers is free. If it changes none, its record only recognizes a repetition,
-    and is left out if it does not fit. A handler depends on that record, so it has a higher limit
-    instead."""
+    and is left out if it does not fit. A handler and a command depend on that record, so they have a higher
+    limit instead."""
     if request is None or request.parts or request.fired_timers or not new.append.timers:
         return _charged(new, user, bytes_max, marks, request)
     records = [record.content for record in new.append.timers]
@@ -47,7 +47,7 @@ def charge_quota(
         return _charged(new, user, bytes_max, marks, request)
     if any(_removes_timers(after, marks) for after in map(timers_in, records)):
         return new
-    if request.cause:
+    if request.cause or request.commands:
         return _charged(new, user, bytes_max, marks, request, _HANDLER_FACTOR)
     try:
         return _charged(new, user, bytes_max, marks, request)
@@ -79,7 +79,7 @@ def _charged(
             tag = tag_of(part.stream)
             size = sum([chunk.stored_size for chunk in part.chunks]) + label_bytes([part.labels])
             added[tag] = added.get(tag, 0) + size
-    if request is not None and (request.timers or request.cancelled_timers or request.fired_timers):
+    if request is not None and request.timer_streams():
         for tag, size in _timer_bytes(new, request, marks):
             added[tag] = added.get(tag, 0) + size
     moved = []

@@ -13,6 +13,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from allsource.storage.model.appends.append import AppendPart, AppendRequest, size_of
+from allsource.storage.model.command_keys import CommandKeys
 from allsource.storage.model.deletion.deleted_parts import Remembered
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.part_labels import label_bytes
@@ -105,6 +106,10 @@ def _of_fired(fired: FiredTimers) -> Cost:
     return Cost(label_bytes([[fired.stream]]) + (KEY_BYTES + 2) * count, ITEM_BYTES + NAME_BYTES * count)
 
 
+def _of_commands(commands: CommandKeys) -> Cost:
+    return Cost(label_bytes([[commands.stream]]) + len(commands.rows), ITEM_BYTES)
+
+
 def _of_cause(cause: Cause) -> Cost:
     count = len(cause.before) + len(cause.after)
     return Cost(9 * count, NAME_BYTES * count)  # an encoded position takes up to 9 bytes
@@ -128,7 +133,7 @@ def _unless_undated(request: AppendRequest) -> Iterable[str]:
 
 
 def _tags(request: AppendRequest) -> Iterable[str]:
-    return filter(None, [tag_of(part.stream) for part in request.parts])
+    return filter(None, map(tag_of, request.condition_streams()))
 
 
 def _timer_field(field: str, cost: Callable[[Any], Cost]) -> Field:
@@ -165,6 +170,7 @@ FIELDS = {
     "compares_data": Field(None, None, is_plain=True),
     "own_key": Field(None, None),
     "from_handler": Field(None, None),
+    "commands": _timer_field("commands", _of_commands)._replace(names=AppendRequest.timer_streams),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

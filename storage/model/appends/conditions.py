@@ -38,8 +38,8 @@ def check_condition(condition: Condition, streams: Sequence[str]) -> None:
     tags = set(map(tag_of, streams))
     if len(tags) != 1 or "" in tags:  # "" is the tag of a stream without one
         raise InvalidRequest(
-            "fail_if concerns the events of one {tag}, so the append must write events, and all its streams"
-            " must have the same {tag}"
+            "fail_if concerns the events of one {tag}, so the append must write events or timers, and all"
+            " its streams must have the same {tag}"
         )
     for item in condition.query:
         for label in item.labels:

@@ -301,7 +301,7 @@ def _decide_condition(
     request: AppendRequest, log: DecisionLog, checked_to: int
 ) -> ExpectationFailed | Unfinished | None:
     """None if the condition holds."""
-    condition, tag = request.condition, tag_of(request.parts[0].stream)
+    condition, tag = request.condition, tag_of(request.condition_streams()[0])
     assert condition is not None
     after = condition.after
     last, index = log.tag(tag)

@@ -1,7 +1,8 @@
 """Looks up the appends that have stored given event ids.
 
 Like the check for a retry, it finds only the first id of each part, and only until the append's events have
-been deleted for the deduplication window."""
+been deleted for the deduplication window. The lookup of one id also finds a command without events
+whose key gives that id (`command_keys`)."""
 
 from __future__ import annotations
 
@@ -14,6 +15,7 @@ from msgspec import Meta
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.appends.append_results import result_of
 from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.command_keys import CommandRow, CommandRows, row_of, rows_in
 from allsource.storage.model.entry import StoredAppend
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.packing import Natural
@@ -87,12 +89,33 @@ class IdsPage(NamedTuple):
 
     `began_kept` helps an import to tell a new row from one that was deleted long ago (rule 137). It is
     set if the stream has deleted events, and both its first append and this request have `keeps_ids`.
+    `command` is the row of the command with the request's only id, if the stream has one.
     """
 
     partition: Natural
     answered: Natural
     appends: tuple[FoundAppend, ...]
     began_kept: bool
+    command: CommandRows = b""
+
+    def may_be_command(self, request: LookupIds) -> bool:
+        """Whether the response needs `with_command`."""
+        return len(request.ids) == 1 and not self.appends
+
+    def with_command(self, request: LookupIds, rows: bytes) -> IdsPage:
+        """The response, given the `commands` of the stream's timer record."""
+        return self._replace(command=row_of(rows, request.ids[0]))
+
+
+class _WithCommand[Id](dict[Id, StoredPart]):
+    """The result of a lookup that has found no events, but a command."""
+
+    command: CommandRow
+
+
+def command_in(found: object) -> CommandRow | None:
+    """The command without events that a `lookup` has found."""
+    return found.command if isinstance(found, _WithCommand) else None
 
 
 class IdsPageBuilder:
@@ -156,6 +179,10 @@ async def look_up[Id: bytes | UUID](
     while start < len(raw):
         # `str.__str__` gives the plain string in a subclass of `str`, such as an enum member.
         page = await fetch(LookupIds(str.__str__(stream), tuple(raw[start : start + IDS_MAX])))
+        if page.command and len(raw) == 1:
+            remembered = _WithCommand[Id]()
+            (remembered.command,) = rows_in(page.command)
+            return remembered
         found.update((start + at, part) for at, part in parts_in(page) if part.first_version)
         start += page.answered
     return {given[at]: found[at] for at in sorted(found)}

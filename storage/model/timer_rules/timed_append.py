@@ -5,7 +5,8 @@ code.
 result:
 
 1. Recognize a retry, which normally changes no timer. An append with events is a retry if its event ids are
-   known. One without events is a retry if its first stream remembers the request's digest, its *key*.
+   known. One without events is a retry if its first stream remembers the request's digest, its *key*,
+   or the command that has sent it (rule 153).
 2. Reject a retry whose success would mislead the caller: the original did not make these changes, or a
    timer was moved since.
 3. Apply the cancellations, unless a timer has fired, and then the new timers, unless a limit is exceeded.
@@ -33,6 +34,7 @@ from allsource.storage.model.appends.decision import (
     deletion_record,
 )
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
+from allsource.storage.model.command_keys import with_rows
 from allsource.storage.model.deletion.deletions import INTACT, Deletion
 from allsource.storage.model.entry import Append, NewAppend, Place
 from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted
@@ -153,6 +155,10 @@ class _Decider:
     def decide(self, decision: Decision) -> Pausing[Decision | Draft]:
         """Run the steps that the module's docstring lists."""
         request = self.request
+        if request.commands is not None:
+            timers, place = self.log.timers(request.commands.stream)
+            if with_rows(timers.commands, request.commands.rows) == timers.commands:
+                return DuplicateIds(place)
         has_stored_events = bool(request.parts) and isinstance(decision, DuplicateIds)
         if request.cause is not None and request.cause.is_batch:
             overlap = yield from self._batch_overlap(has_stored_events)
@@ -160,10 +166,11 @@ class _Decider:
                 return overlap
         keys: tuple[bytes, ...] = ()
         if not request.parts:
-            keys = self.scan.once("keys", lambda: request_keys(request))
-            repetition = yield from self._decide_repetition(keys)
-            if repetition is not None:
-                return repetition
+            # Commands alone need no further key, which would displace that of a change of timers.
+            if request.commands is None or request.timers or request.cancelled_timers:
+                keys = self.scan.once("keys", lambda: request_keys(request))
+                if (repetition := (yield from self._decide_repetition(keys))) is not None:
+                    return repetition
             if isinstance(decision, DuplicateIds):
                 # It is no retry, so another append has moved its marks to the requested values.
                 return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
@@ -361,11 +368,12 @@ def _decision(outcome: NewAppend | Rejected, index: int) -> Decision:
 def _deleting(request: AppendRequest, command: Deletion, decision: Decision, log: DecisionLog) -> Decision:
     """Add to a deletion the timers that it cancels (rule 125). A stream that has only timers can be deleted
     too."""
-    if not (command.cancels_timers or command.timer_labels):
+    if not command.changes_timer_record:
         return decision
     before, place = newest(log, command.stream)
     # The stream has a timer record, but was not found because it has no events.
-    if before.revision and isinstance(decision, ExpectationFailed) and type(decision.error) is NotFound:
+    is_missing = isinstance(decision, ExpectationFailed) and type(decision.error) is NotFound
+    if is_missing and before.revision and (command.cancels_timers or command.timer_labels):
         if command.forever:
             message = f"stream {command.stream!r} has only had timers; delete it without `forever`"
             return ExpectationFailed(NotFound(message, stream=command.stream), place.index)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
+from allsource.storage.model.command_keys import with_rows
 from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import InvalidRequest, Rejected
 from allsource.storage.model.timer_rules import timer_imports
@@ -57,11 +58,14 @@ class StreamChanges:
     """For an import, the source and what it remembers of past timers."""
     ignores_metadata: bool = False
     """Whether a retry may differ in metadata and labels."""
+    commands: bytes = b""
+    """The rows of the commands that the stream must remember."""
 
     def is_idle(self, stream: str, log: TimerLog) -> bool:
         """Whether the request only cancels timers that the stream certainly lacks. The stream's record then
         need not be decoded."""
-        return not (self.new or self.imported or log.may_have_timers(stream, self.cancelled))
+        has_additions = self.new or self.imported or self.commands
+        return not (has_additions or log.may_have_timers(stream, self.cancelled))
 
     def import_keys(self) -> list[bytes]:
         """The keys by which an import is remembered: one for each `new` timer, or else a single one."""
@@ -69,6 +73,8 @@ class StreamChanges:
 
     def applied(self, timers: StreamTimers) -> timer_updates.Undated | Rejected:
         """The stream's timers after the request, with delays not yet converted to times."""
+        if self.commands:
+            timers = replace(timers, commands=with_rows(timers.commands, self.commands))
         if self.imported is not None:
             return self._apply_import(timers, self.imported)
         return self._apply(timers, already_made={*self.new, *self.cancelled} if self.is_known else set())
@@ -259,7 +265,8 @@ def request_key(request: AppendRequest) -> bytes:
     # `fired_timers` counts only in a request that sets no timers. Other requests thus keep the keys that
     # are already stored for them.
     imported = [request.fired_timers] if request.fired_timers and not timers else []
-    return key_of(timers, events, cancelled, request.marks, request.checks, *imported)
+    commands = [request.commands] if request.commands else []
+    return key_of(timers, events, cancelled, request.marks, request.checks, *imported, *commands)
 
 
 def _with_metadata(timer: SetTimer, metadata: bytes, labels: tuple[str, ...]) -> SetTimer:
@@ -307,4 +314,6 @@ def changes_by_stream(request: AppendRequest, *, is_known: bool = False) -> dict
             changes[timer.stream].repeated[timer.name] = timer
     if request.fired_timers is not None:
         changes[request.fired_timers.stream].imported = request.fired_timers
+    if request.commands is not None:
+        changes[request.commands.stream].commands = request.commands.rows
     return changes

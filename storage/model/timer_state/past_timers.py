@@ -101,11 +101,16 @@ def may_have_forgotten(timers: StreamTimers) -> bool:
 
 
 def remembers_timers(timers: StreamTimers) -> bool:
-    """Whether the record identifies a timer, or a timer may have fired or been cancelled."""
+    """Whether the record identifies a timer or a command, or a timer may have fired or been cancelled."""
     # The history does not reach back to the first record, so unknown timers may have ended.
     has_gap = timers.history_after != NOWHERE and timers.revision > 1
     return has_gap or bool(
-        timers.pending or timers.fired or timers.history or timers.former or timers.causes
+        timers.pending
+        or timers.fired
+        or timers.history
+        or timers.former
+        or timers.causes
+        or timers.commands
     )
 
 

@@ -138,6 +138,8 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     retired: bytes = b""
     """The `fingerprint_of` the last timers that have fired, or were cancelled or replaced, oldest first."""
     editions: tuple[Imported, ...] = ()
+    commands: bytes = b""
+    """The last commands that have stored no event (`command_keys`). They outlast a deletion."""
 
 
 def listed(stream: str, timers: Iterable[StoredTimer]) -> list[PendingTimer]:

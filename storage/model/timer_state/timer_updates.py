@@ -14,6 +14,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from allsource.storage.model.chunks import unpack_chunks
+from allsource.storage.model.command_keys import without_fingerprints
 from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.errors import NotFound, Rejected, TimerFired, TooLarge
 from allsource.storage.model.packing import new_tuple, pack
@@ -115,7 +116,8 @@ def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | 
 
 
 def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
-    """The timers that remain after a deletion of their stream's events (rule 125)."""
+    """The timers that remain after a deletion of their stream's events (rules 125 and 153)."""
+    timers = replace(timers, commands=without_fingerprints(timers.commands))
     if command.cancels_timers and (timers.pending or timers.fired or timers.history):
         # A timer that a redelivered handler has ended is *displaced*. It must not come back after this.
         causes = timer_causes.without_displaced(timers.causes)

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from allsource.storage.model.command_keys import ROW_BYTES
 from allsource.storage.model.entry import Append, Mark, NewAppend, TimedAppend, TimerRecord
 from allsource.storage.model.errors import NotFound, Rejected, TooLarge
 from allsource.storage.model.log import MarkAt
@@ -35,10 +36,10 @@ _MARKS_BYTES = 200
 """An upper bound for what the marks of one record add to an entry."""
 _SPARE_BYTES_MAX = 4 << 20
 """The room that the histories of one append share."""
-_ABRIDGED_BYTES = 34
+_ABRIDGED_BYTES = 37
 """An upper bound for the fixed overhead of a record that `_abridged` has shortened."""
 _ABRIDGED_MAX = 16
-"""How many timers of its history such a record keeps. It bounds the work for a thousand streams."""
+"""How many past timers and commands such a record keeps. It bounds the work for a thousand streams."""
 _CORE_FIELDS = StreamTimers.__struct_fields__.index("history")
 
 
@@ -120,8 +121,8 @@ def _records_of(changed: Sequence[StreamTimers], spare_bytes: int) -> tuple[Time
 
 def _abridged(timers: StreamTimers, room: int) -> bytes | None:
     """The record with digests instead of a history, within `room` bytes beyond its core; None if no digest
-    fits. The digests of past timers (`former`) get the room first, and those of `imported` ones the
-    rest."""
+    fits. The digests of past timers (`former`) get the room first, then those of `imported` ones, and the
+    newest `commands` the rest."""
     editions = tuple([each._replace(omitted=b"") for each in timers.editions])
     digests_max = (room - _ABRIDGED_BYTES - len(pack(editions))) // KEY_BYTES
     if digests_max <= 0:
@@ -131,6 +132,8 @@ def _abridged(timers: StreamTimers, room: int) -> bytes | None:
     former = former[-KEY_BYTES * min(digests_max, TIMERS_MAX) :]
     free_bytes = KEY_BYTES * digests_max - len(former)
     imported = timers.imported[-free_bytes:] if free_bytes else b""
+    rows = min(_ABRIDGED_MAX, (free_bytes - len(imported)) // ROW_BYTES)
+    commands = timers.commands[-ROW_BYTES * rows :] if rows else b""
     timers = replace(without_history(timers), causes={}, inherited=b"", originals=b"", copies=b"")
     timers = replace(timers, salvaged=None, retired=b"", editions=editions)
-    return pack(replace(timers, former=former, imported=imported))
+    return pack(replace(timers, former=former, imported=imported, commands=commands))

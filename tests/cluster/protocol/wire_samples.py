@@ -77,6 +77,7 @@ from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.appends.receipts import ReceiptKey
 from allsource.storage.model.appends.stored_ids import FoundAppend, IdsPage, LookupIds
 from allsource.storage.model.chunks import ZSTD, Chunk, pack_events
+from allsource.storage.model.command_keys import CommandKeys
 from allsource.storage.model.deletion.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.deletion.erasure_receipt import DataCopy
 from allsource.storage.model.entry import CONFIG, EVENTS, NOOP, Configuration, Entry, Mark, make_entry
@@ -231,6 +232,7 @@ REQUESTS: list[Request] = [
     ReadRows(3, "a checkpoint", b"a cursor"),
     ReadReceipt("1-2-abcdef", True, ("a directory",)),
     AppendRequest((), from_handler=True),
+    AppendRequest((), commands=CommandKeys("order-1", bytes(13))),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -293,6 +295,8 @@ RESULTS: list[Result | AllsourceError] = [
     ),
     DeletedPage(3, (("order-1", DeletedPart(4, 2, bytes(16), ("A", "B"))),), 9),
     IdsPage(3, 1, (FoundAppend(7, 8, 9, (AppendedStream("order-1", 4, 5),), 2, 6, ((0, 4, 5),)),), True),
+    IdsPage(3, 1, (), False, bytes(13)),
+    TimersPage(3, 9, (), "", commands=(CommandKeys("order-1", bytes(13)),)),
     RowsOffer(b"an offer"),
     RowsPage((b"a batch", b"another"), b"a cursor"),
     ErasureReceipt("1-2-abcdef", (DataCopy("replicas", "n1", "it is down", "start it"),), ("dumps",)),

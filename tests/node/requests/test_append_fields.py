@@ -26,6 +26,7 @@ from allsource.storage.model.appends.append_fields import (
     wire_bytes,
 )
 from allsource.storage.model.appends.receipts import ReceiptKey
+from allsource.storage.model.command_keys import COMMANDS_MAX, ROW_BYTES, CommandKeys
 from allsource.storage.model.deletion.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.packing import pack
 from allsource.storage.model.timers import Cause, FiredTimers, Firing, cancellations_of, timers_of
@@ -75,6 +76,7 @@ FIELDS = {
     "compares_data": Field(True, None),
     "own_key": Field(bytes(8), None),
     "from_handler": Field(True, None),
+    "commands": Field(CommandKeys("other", bytes(ROW_BYTES * COMMANDS_MAX)), "append"),
 }
 
 
@@ -133,4 +135,5 @@ def test_fast_paths_serve_only_the_fields_that_they_know() -> None:
 @pytest.mark.parametrize("name", FIELDS)
 def test_the_decision_sees_each_field_that_concerns_timers(name: str) -> None:
     request = with_field(name)
-    assert may_change_timers(request) == (name in ("timers", "cancelled_timers", "fired_timers", "firing"))
+    concerned = "timers", "cancelled_timers", "fired_timers", "firing", "commands"
+    assert may_change_timers(request) == (name in concerned)
