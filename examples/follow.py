@@ -22,7 +22,7 @@ async def read_some(client: Client, stream: str, cursor: str, count: int) -> str
             print(event.version, event.json())
             count -= 1
             if count == 0:
-                break
+                await events.close()  # after `break`, the cursor could not tell that this event is done
         return events.cursor
 
 

@@ -142,10 +142,10 @@ INTERNAL = {
     "SqliteTable": _TABLE,
     "StoredBatch": "__init__",
     "StreamInfo": "beginning_at",
-    "Subscription": "__init__ pause resume batch_of history_of passed next_unless_closed "
+    "Subscription": "__init__ pause resume firsts_of hand_out_batch history_of passed next_unless_closed "
     "next_unpassed next_span next_delivery next_joined_span passed_event passed_events passed_all "
-    "hand_out take_back end_block on_waiting separates_deleted counts_all_deleted trusts_cursor "
-    "held_bytes_max watched each_event",
+    "hand_out take_back next_for_loop on_waiting separates_deleted counts_all_deleted trusts_cursor "
+    "held_bytes_max unfinished each_event",
     "TypedSubscription": "__init__",
     "UnreadableEvent": "__init__",
 }

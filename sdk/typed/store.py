@@ -22,6 +22,7 @@ from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.reads.pages import ReadStream
 from allsource.storage.model.reads.whole import ALL, MemoryBound
 from allsource.storage.model.timers import Timer
+from allsource.storage.subscriptions.loops import AsyncLoop
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages
 from allsource.typed.commands import Key, KeyedCommand, Repeated
@@ -97,7 +98,7 @@ class TypedSubscription[V]:
         return self.base.deleted
 
     def __aiter__(self) -> AsyncGenerator[Recorded[V]]:
-        return self.base.watched(self._values())
+        return AsyncLoop(self.base.unfinished, self._values())
 
     async def _values(self) -> AsyncGenerator[Recorded[V]]:
         async with aclosing(self.base.each_event()) as events:
@@ -106,17 +107,17 @@ class TypedSubscription[V]:
                     try:
                         recorded = self._types.recorded(event)
                     except Exception as error:  # the function for erased events may raise anything
-                        self._stop_at(error)
+                        self._stop_at(event, error)
                         raise
                     yield recorded
 
     def batches(self) -> AsyncGenerator[TypedBatch[V]]:
         """Yield batches of events, each with the cursor after it."""
-        return self.base.watched(self._batches())
+        return AsyncLoop(self.base.unfinished, self._batches())
 
     async def _batches(self) -> AsyncGenerator[TypedBatch[V]]:
         base = self.base
-        while delivery := await base.hand_out(is_batch=True):
+        while delivery := await base.next_for_loop():
             values: list[Recorded[V]] = []
             is_whole = True
             for event in delivery.events:
@@ -126,7 +127,7 @@ class TypedSubscription[V]:
                 except Exception as error:
                     if not values:
                         base.passed_event(event)
-                        self._stop_at(error)
+                        self._stop_at(event, error)
                         raise
                     is_whole = False
                     break  # yield the events before it first
@@ -137,13 +138,14 @@ class TypedSubscription[V]:
             if delivery.deleted:
                 counted: Any = _TypedBatchWithDeleted(*batch)
                 batch, counted._deleted = counted, delivery.deleted
+            base.unfinished.firsts = base.firsts_of([value.event for value in values])
             yield batch
 
-    def _stop_at(self, error: Exception) -> None:
+    def _stop_at(self, event: Event, error: Exception) -> None:
         """Move the cursor back before the event that it has just passed, and that cannot be decoded."""
+        after = self.base.take_back(event)
         if isinstance(error, UnreadableEvent):
-            error.details["cursor"] = self.base.cursor
-        self.base.take_back()
+            error.details["cursor"] = after
 
 
 class Typed[V]:

@@ -3,6 +3,7 @@
 Modules
     subscription     `Subscription`, which programs iterate over, and the long-polling `Feed` that it reads
     ordered          ordered subscriptions and scans, which run the merge of `storage.model.reads.ordering`
+    loops            the iterators of an application's loops, which tell whether a loop was left
     losses           tells a loss of events from a removal of snapshots
     repository_feed  the `Feed` of a repository; the cluster client has its own
     searches         `find`, a tag's query and erasure by label, over any source of pages

@@ -21,14 +21,12 @@ from __future__ import annotations
 
 import asyncio
 import random
-import sys
-import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, NamedTuple, Protocol, Self
+from typing import Literal, NamedTuple, Protocol, Self
 
 from allsource.storage.model.arguments import describe_value, whole_number
 from allsource.storage.model.backoff import backoff_s
@@ -67,6 +65,7 @@ from allsource.storage.model.reads.subscriptions import (
 )
 from allsource.storage.model.stream_names.prefixes import each_prefix
 from allsource.storage.model.times import as_microseconds
+from allsource.storage.subscriptions.loops import AsyncLoop, Unfinished
 from allsource.storage.subscriptions.losses import Losses
 
 type Start = Literal["beginning", "end"] | datetime
@@ -170,8 +169,8 @@ class Subscription:
     """An ordered, resumable iterator over stored and new events.
 
     Use it in `async with`. Iterate over either the subscription or `batches()`, not both at once. After a
-    `break` or a timeout, a new iteration resumes at the cursor. `close` and the end of the block end the
-    iteration.
+    `break` or a timeout, a new iteration continues after the last delivered event. `close` and the end of
+    the block end the iteration.
 
     With `on_deleted="raise"`, the iteration raises `EventsDeleted` when it reaches deleted events. To
     continue, iterate again, or subscribe after the `cursor` in the error's details.
@@ -232,13 +231,9 @@ class Subscription:
         self._ready: deque[tuple[EventSource, Span, int]] = deque()
         """The fetched spans, each with its `size_of`."""
         self._begun: tuple[EventSource, Span] | None = None
-        self._handed_out: tuple[Sequence[Event], bool] = (), False
-        """The events of the iteration's current delivery, and whether the subscriber gets them at once."""
+        self.unfinished = Unfinished()
         self._has_read = False
         """Until then, a standby means a wrong address, and not a failover."""
-        self._loop: weakref.ref[Any] | None = None
-        self._outer_error: BaseException | None = None
-        """The exception that was being handled when the loop began."""
         self._changed = asyncio.Event()
         self._has_capacity = asyncio.Event()
         self._has_capacity.set()
@@ -257,7 +252,7 @@ class Subscription:
         """The error that is currently delaying events, if any. The subscription retries indefinitely."""
 
     async def __aenter__(self) -> Self:
-        self.is_closed = False
+        self.is_closed, self.unfinished.firsts = False, ()
         self._partition_count = self._feed.partition_count
         sources = self._select_sources()
         self._sources = {source.partition: source for source in sources}
@@ -285,14 +280,8 @@ class Subscription:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.end_block(kind)
+        self.unfinished.loop = None
         await self.close()
-
-    def end_block(self, kind: type[BaseException] | None) -> None:
-        """Settle the cursor when a `with` ends, with this kind of exception or with none."""
-        if kind not in (None, GeneratorExit):
-            self.take_back()
-        self._handed_out = (), False
 
     async def close(self) -> None:
         """Stop fetching, and end the iteration, even if it waits in another task. `cursor` stays valid.
@@ -333,52 +322,61 @@ class Subscription:
 
     @property
     def cursor(self) -> str:
-        """The position after the last delivered event or batch. If an exception has ended the loop before
-        the next one was requested, it is the position before that event or batch."""
+        """The position after the last delivered event or batch.
+
+        It raises `InvalidRequest` once a loop was left from its body, by `break`, `return` or an exception,
+        because that event or batch may not have been handled. The error's details have the cursors `before`
+        and `after` it. If a generator iterates over the subscription, read the cursor in that generator.
+        """
         if not self._cursor:
             raise InvalidRequest("this subscription is not open: use it in `async with`")
-        has_failed = (
-            self._loop and self._loop() is None and sys.exception() not in (None, self._outer_error)
-        )
-        return write_cursor(
-            self._before_unfinished() if has_failed else self._cursor, self._named_lineages()
-        )
+        lineages, unfinished = self._named_lineages(), self.unfinished
+        after = write_cursor(self._cursor, lineages)
+        if unfinished.firsts and not unfinished.is_caller_in_loop:
+            raise unfinished.error(write_cursor(self._cursor | dict(unfinished.firsts), lineages), after)
+        return after
 
     def _named_lineages(self) -> dict[EventSource, Lineage] | None:
         return None if len(self._unnamed) == len(self._cursor) else self._lineages
 
-    def watched[I](self, iterator: I) -> I:
-        """Note the iterator of the application's loop. The loop has ended when nothing refers to it."""
-        self._loop, self._outer_error = weakref.ref(iterator), sys.exception()
-        return iterator
-
     def __aiter__(self) -> AsyncGenerator[Event]:
-        return self.watched(self.each_event())
+        return AsyncLoop(self.unfinished, self.each_event())
 
     async def each_event(self) -> AsyncGenerator[Event]:
-        """The events, for a wrapper that calls `watched` itself."""
-        while delivery := await self.hand_out(is_batch=False):
+        """The events, for a wrapper that creates the `AsyncLoop` itself."""
+        unfinished = self.unfinished
+        while delivery := await self.next_for_loop():
             stops = self._stops
             for event in delivery.events:
                 if self._stops != stops:
                     break
-                self.passed_event(event)
+                self.hand_out(event)
                 yield event
+                unfinished.firsts = ()
             else:
                 self.passed_all(delivery)
 
     def batches(self) -> AsyncGenerator[Batch]:
         """Iterate over batches of events, each with its cursor. This is faster than event by event."""
-        return self.watched(self._batches())
+        return AsyncLoop(self.unfinished, self._batches())
 
     async def _batches(self) -> AsyncGenerator[Batch]:
-        while delivery := await self.hand_out(is_batch=True):
-            self.passed_all(delivery)
-            yield self.batch_of(delivery)
+        while delivery := await self.next_for_loop():
+            yield self.hand_out_batch(delivery)
 
-    def batch_of(self, span: Span | Delivery) -> Batch:
-        """The batch for a span or delivery that was just passed."""
-        return Batch(span.events, self.cursor, self.is_caught_up).passing_over(span.deleted)
+    def hand_out(self, event: Event) -> None:
+        """`passed_event` for an event that an application's loop receives next."""
+        source = self._sources.get(event.partition) or next(iter(self._cursor))
+        number = source.number_of(event)
+        self.unfinished.firsts = ((source, number),)
+        self._cursor[source] = number + 1
+
+    def hand_out_batch(self, delivery: Delivery) -> Batch:
+        """Pass a delivery, and return it as a batch for an application's loop."""
+        self.unfinished.firsts = self.firsts_of(delivery.events)
+        self.passed_all(delivery)
+        cursor = write_cursor(self._cursor, self._named_lineages())
+        return Batch(delivery.events, cursor, self.is_caught_up).passing_over(delivery.deleted)
 
     @property
     def is_caught_up(self) -> bool:
@@ -400,27 +398,28 @@ class Subscription:
         source, span = fetched
         return Delivery(span.events, {source.partition: span.next}, span.deleted)
 
-    async def hand_out(self, *, is_batch: bool) -> Delivery | None:
+    async def next_for_loop(self) -> Delivery | None:
         """`next_delivery` for an application's loop, which thereby has finished with the one before."""
-        self._handed_out = (), is_batch
-        if delivery := await self.next_delivery():
-            self._handed_out = delivery.events, is_batch
-        return delivery
+        self.unfinished.firsts = ()
+        return await self.next_delivery()
 
-    def take_back(self) -> None:
-        """Move the cursor before the last event or batch that was handed out, because its reader failed."""
-        self._cursor.update(self._before_unfinished())
-        self._handed_out = (), False
+    def take_back(self, event: Event) -> str:
+        """Move the cursor before the event that it has just passed, and that cannot be delivered. Returns
+        the cursor after that event."""
+        self.unfinished.firsts = ()
+        after = self.cursor
+        self._cursor.update(self.firsts_of([event]))
+        return after
 
-    def _before_unfinished(self) -> Cursor:
-        cursor, (events, is_batch) = dict(self._cursor), self._handed_out
-        for event in reversed(events):
-            source = self._sources.get(event.partition) or next(iter(cursor))
-            if source.number_of(event) < cursor[source]:
-                cursor[source] = source.number_of(event)
-                if not is_batch:
-                    break
-        return cursor
+    def firsts_of(self, events: Sequence[Event]) -> list[tuple[EventSource, int]]:
+        """Where the events of a delivery begin, in each of their sources."""
+        if not self._selection.ordered:
+            events = events[:1]
+        firsts = []
+        for partition, event in {event.partition: event for event in reversed(events)}.items():
+            source = self._sources.get(partition) or next(iter(self._cursor))
+            firsts.append((source, source.number_of(event)))
+        return firsts
 
     def passed_event(self, event: Event) -> None:
         """Record that the next event of the current delivery was delivered."""

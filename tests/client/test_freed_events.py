@@ -11,6 +11,7 @@ import pytest
 from allsource.client import InvalidRequest, NewEvent, SqliteTable
 from allsource.client.feed import ClientFeed
 from allsource.storage.concurrency.tasks import for_each
+from tests.support.cursors import cursor_after
 from tests.support.live_events import live_events
 from tests.waiting import DEADLINE_S, until
 
@@ -51,7 +52,7 @@ async def test_a_closed_subscription_holds_no_events_and_continues_at_its_cursor
     async with client.subscribe(prefix="s-", ordered=ordered) as subscription:
         await take_one(subscription)
     await until_freed()
-    async with client.subscribe(prefix="s-", after=subscription.cursor) as rest:
+    async with client.subscribe(prefix="s-", after=cursor_after(subscription)) as rest:
         count = 0
         async for batch in rest.batches():
             count += len(batch.events)

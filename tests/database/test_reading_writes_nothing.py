@@ -34,6 +34,7 @@ from allsource.outbox import Outbox
 from allsource.outbox.schema import CREATE
 from allsource.typed import Aggregate, EventTypes, Typed
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
+from tests.support.cursors import cursor_after
 
 pytestmark = pytest.mark.postgres
 
@@ -286,7 +287,7 @@ async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(s
         await client.append(STREAM, NewEvent.json("Shipped"))
         async with (
             read_model(client, green),
-            client.subscribe(stream=STREAM, after=subscription.cursor) as rest,
+            client.subscribe(stream=STREAM, after=cursor_after(subscription)) as rest,
         ):
             assert (await anext(aiter(rest))).type == "Shipped"
             await until(server, "count(*) = 5 FROM handled", "green")

@@ -774,8 +774,8 @@ async def subscribe(world: World, name: str) -> None:
     )
     world.seen["subscriber told of deleted events"] += bool(missed)
     subscriber.passed |= {event.key: event.place for event in expected}
-    subscriber.cursor = events.cursor
-    model.cursors.add(events.cursor)
+    subscriber.cursor = batch.cursor
+    model.cursors.add(batch.cursor)
 
 
 # -- backup and restore

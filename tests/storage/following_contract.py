@@ -13,6 +13,7 @@ from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.repository import EventStreamRepository
 from allsource.storage.subscriptions import repository_feed
 from allsource.storage.subscriptions.subscription import Subscription
+from tests.support.cursors import cursor_after
 
 PATIENCE_S = 60.0
 
@@ -49,7 +50,7 @@ class FollowingContract:
             await events.append_to_stream("s", numbers(4, 5))
             await events.append_to_stream("s", numbers(6, 6))
             assert payloads(await coming) == [4, 5, 6]
-            cursor = subscription.cursor
+            cursor = cursor_after(subscription)
         await events.append_to_stream("s", numbers(7, 8))
         async with events.subscribe(stream="s", after=cursor) as subscription:
             assert payloads(await take(subscription, 2)) == [7, 8]

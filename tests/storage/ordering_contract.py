@@ -13,6 +13,7 @@ import pytest
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.reads.notices import Notice
+from tests.support.cursors import cursor_after
 
 
 async def write_chain(api: Any, prefix: str, numbers: range) -> None:
@@ -80,14 +81,14 @@ class OrderingContract:
         await write_chain(api, prefix, range(12))
         async with api.subscribe(prefix=prefix, ordered=True) as events:
             assert numbers_in(await take(events, 5)) == [0, 1, 2, 3, 4]
-            cursor = events.cursor
+            cursor = cursor_after(events)
             assert numbers_in(await take(events, 7)) == list(range(5, 12))
             await write_chain(api, prefix, range(12, 20))
             assert numbers_in(await take(events, 8)) == list(range(12, 20))
             assert events.waiting_for == ()
         async with api.subscribe(prefix=prefix, after=cursor) as events:
             assert sorted(numbers_in(await take(events, 15))) == list(range(5, 20))
-            end = events.cursor
+            end = cursor_after(events)
         await write_chain(api, prefix, range(20, 24))
         for after, wanted in ((cursor, range(5, 24)), (end, range(20, 24))):
             async with api.subscribe(prefix=prefix, after=after, ordered=True) as events:

@@ -6,10 +6,18 @@ import asyncio
 
 import pytest
 
-from allsource.client import HistoryChanged, NewEvent
+from allsource.client import HistoryChanged, InvalidRequest, NewEvent
 
 STREAM, OTHER = "order-{t}", "other"
 SELECTIONS = [{}, {"stream": STREAM}, {"tag": "t"}, {"prefix": "order-"}]
+
+
+def cursor_after(subscription):
+    """The cursor after the last delivered event, even if a loop was left there."""
+    try:
+        return subscription.cursor
+    except InvalidRequest as left:
+        return left.details["after"]
 
 
 async def write(append, era, count):

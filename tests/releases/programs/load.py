@@ -47,9 +47,9 @@ async def follow(client, seen):
             taken = 0
             async for event in events:
                 seen[event.stream].append(event.id.hex())
+                cursor = events.cursor
                 if (taken := taken + 1) == 50:
                     break
-            cursor = events.cursor
 
 
 async def main(secret, *addresses):

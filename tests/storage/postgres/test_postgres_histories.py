@@ -23,6 +23,7 @@ from allsource.storage.repository import open_repository
 from tests.pyeventsourcing.events import stored
 from tests.storage.postgres_proxies import Relay, pgbouncer
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
+from tests.support.cursors import cursor_after
 
 pytestmark = pytest.mark.postgres
 
@@ -70,7 +71,7 @@ async def read_to(subscription, last: str) -> list[str]:
 
 async def resume(events, kind: dict, cursor: str, last: str) -> tuple[list[str], str]:
     async with events.subscribe(**kind, after=cursor) as subscription:
-        return await read_to(subscription, last), subscription.cursor
+        return await read_to(subscription, last), cursor_after(subscription)
 
 
 async def fork_count(events) -> int:

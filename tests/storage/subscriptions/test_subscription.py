@@ -21,6 +21,7 @@ from allsource.storage.model.history import FOUNDED, Fork, current_history
 from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span, write_cursor
 from allsource.storage.subscriptions import subscription as module
 from allsource.storage.subscriptions.subscription import Subscription
+from tests.support.cursors import cursor_after
 from tests.waiting import until
 
 
@@ -93,7 +94,7 @@ async def test_a_subscription_resumes_after_the_last_delivered_event() -> None:
     log.append(0, 25)
     async with Subscription(log, Selection()) as events:
         assert await take(events, 13) == positions(1, 13)
-        cursor = events.cursor
+        cursor = cursor_after(events)
     async with Subscription(log, Selection(), after=cursor) as events:
         later = asyncio.create_task(take(events, 14))
         await until(lambda: log.asked[-1] == (0, 26))
@@ -385,6 +386,6 @@ async def test_a_cursor_without_a_history_is_valid_in_the_founding_of_each_parti
         log.append(partition, 3)
     async with Subscription(log, Selection(), after=write_cursor(dict.fromkeys(sources, 3))) as events:
         assert sorted(await take(events, 3)) == [(0, 3), (1, 3), (2, 3)]
-        assert events.cursor == write_cursor(
+        assert cursor_after(events) == write_cursor(
             dict.fromkeys(sources, 4), dict(zip(sources, lineages, strict=True))
         )
