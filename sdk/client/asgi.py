@@ -19,7 +19,8 @@ class ContextMiddleware:
 
         app.add_middleware(ContextMiddleware, context=in_request)
 
-    Without it, a server can start a request in the context of the one before, with another user's labels.
+    Without it, a server can start a request in the context of the one before. Its appends then fail, or
+    get another user's labels if that request is still running.
 
     - `app`: the ASGI application. Its lifespan keeps the context in which the server runs.
     - `context`: a plain function that takes a request's ASGI scope, and returns the `context` for all that

@@ -11,7 +11,7 @@ from allsource.client.consuming.outbox_wait import OutboxAppend
 from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.outbox import rows, schema
 from allsource.outbox.connections import execute, execute_async
-from allsource.storage.appending.contexts import CONTEXT
+from allsource.storage.appending.contexts import CONTEXT, check_decided
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.appends.append import AppendRequest, check_append, partition_of_append
 from allsource.storage.model.appends.append_context import NO_CONTEXT, with_context
@@ -105,7 +105,8 @@ class Outbox:
 
     def _row(self, append: StreamAppend) -> tuple[tuple[object, ...], OutboxAppend]:
         request = append_request("events", [append], compress=True)
-        request = with_context(request, CONTEXT.get() or NO_CONTEXT, compress=True)
+        check_decided(current := CONTEXT.get())
+        request = with_context(request, current or NO_CONTEXT, compress=True)
         partition_of_append(request, 1)
         checked = check_append(request, self._limits)
         if request.timers:

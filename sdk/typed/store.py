@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple, Self, overload
 
 from msgspec import UNSET, UnsetType
 
-from allsource.storage.appending.contexts import context
+from allsource.storage.appending.contexts import CONTEXT, check_decided, context
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
@@ -236,6 +236,7 @@ class Typed[V]:
         """A context adds `metadata` to `NewEvent`s and timers too. A retry may have other values in it."""
         if isinstance(fail_if, Condition):  # the store rejects anything else
             self.types._renames.check_query(fail_if.query, "fail_if")
+        check_decided(CONTEXT.get())  # the caller has not asked for the `inherit` below
             fail_if = fail_if._replace(query=self.types._renames.widened(fail_if.query))
         with context(metadata=self._metadata(), inherit=True) if self._metadata else nullcontext():
             marks = list(marks) if isinstance(marks, Iterator) else marks

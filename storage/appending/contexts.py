@@ -4,8 +4,11 @@ Blocks do not always end in the reverse order of their start, or where they star
 leave one in another task, and the garbage collector closes a generator in whatever code is running. So a
 context lists its blocks, and the end of a block changes only a context that lists it.
 
-A context also outlives its block, in the tasks and callbacks that have copied it. uvicorn starts a
-connection's next request from such a callback, so a new block inherits only from blocks that are open.
+A context also outlives its block, in the tasks and callbacks that have copied it. Such a task may finish
+the block's work, and then an erasure needs its labels. It may also be a connection's next request, which
+uvicorn starts from such a callback, and then they are another customer's. Nothing tells the two apart. So
+a new block inherits only from blocks that are open, and `check_decided` refuses an append that would get
+something from an ended block, or silently be left without labels.
 """
 
 from __future__ import annotations
@@ -17,9 +20,9 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import wraps
 from types import TracebackType
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
-from allsource.storage.model.appends.append_context import AppendContext, context_of
+from allsource.storage.model.appends.append_context import NO_CONTEXT, AppendContext, context_of
 from allsource.storage.model.arguments import describe_value, flag
 from allsource.storage.model.errors import InvalidRequest
 
@@ -37,11 +40,13 @@ def context(
         with allsource.context(metadata={"actor": "ada"}, labels=["customer:7"]):
             await client.append("order-1", NewEvent.json("OrderPlaced"))
 
-    It also covers the tasks that the block starts, but a thread only through `contextvars.copy_context`.
-    An event's own keys take precedence. Metadata that is not a JSON object stays as it is.
+    While it is open, it also covers the tasks that the block starts, but a thread only through
+    `contextvars.copy_context`. An event's own keys take precedence. Metadata that is not a JSON object
+    stays as it is.
 
     A block adds to the open blocks around it. With `inherit=False` it ignores them. With `inherit=True` it
-    also adds to an ended block that has started its task.
+    also adds to an ended block that has started its task. Without one of these, an append in a task that
+    has outlived its block raises `InvalidRequest`, unless a new block replaces the ended one's labels.
 
     As a decorator, it covers each call of a function or an `async def`.
 
@@ -55,23 +60,54 @@ def context(
     return ContextBlock(own, None if inherit is None else flag("inherit", inherit))
 
 
-_Layers = tuple[tuple["ContextBlock | None", AppendContext], ...]
-"""Blocks, the outermost first, each with the whole context inside it. A handler's context has no block."""
+class _Layer(NamedTuple):
+    """A block with the whole context inside it. A handler's context has no block."""
+
+    block: ContextBlock | None
+    inside: AppendContext
+    needs: tuple[ContextBlock, ...] = ()
+    """The blocks that must be open for an append: those that have added something to `inside`, unless a
+    later one has asked for it."""
 
 
 class _Entered(AppendContext):
-    """A context that a block has set."""
+    """A context that a block has set, or that was derived from one."""
 
     blocks: tuple[ContextBlock, ...] = ()
     """That block and those that were open around it, the outermost first."""
-    layers: _Layers = ()
-    """That block and the open ones from which it has inherited."""
+    layers: tuple[_Layer, ...] = ()
+    """That block and the open ones from which it has inherited, the outermost first."""
+    dropped: tuple[str, ...] = ()
+    """The labels of an ended block, if no later block has kept, declined or replaced them."""
 
 
-def _open_layers(current: AppendContext | None) -> _Layers:
+def check_decided(current: AppendContext | None) -> None:
+    """Raise `InvalidRequest` if the context of an append depends on a block that has ended."""
+    if isinstance(current, _Entered) and (
+        current.dropped or not all(block._is_open for block in current.layers[-1].needs)
+    ):
+        raise InvalidRequest(
+            "this code has the labels or metadata of an `allsource.context` block that has ended, so"
+            " nothing was appended. If it continues that block's work, run it in"
+            " `allsource.context(inherit=True)`; if not, pass `inherit=False`. If it is another web request"
+            " on the same connection, add `allsource.ContextMiddleware` to the application",
+            reason="context_ended",
+        )
+
+
+def derived(inside: AppendContext, outer: AppendContext | None) -> AppendContext:
+    """`inside`, which has all of `outer`, as a context that needs the same blocks to be open."""
+    if not isinstance(outer, _Entered):
+        return inside
+    entered = _Entered(*inside)
+    entered.layers, entered.dropped = (_Layer(None, inside, outer.layers[-1].needs),), outer.dropped
+    return entered
+
+
+def _open_layers(current: AppendContext | None) -> tuple[_Layer, ...]:
     if not isinstance(current, _Entered):
-        return () if current is None else ((None, current),)
-    return tuple(layer for layer in current.layers if layer[0] is None or layer[0]._is_open)
+        return () if current is None else (_Layer(None, current),)
+    return tuple(layer for layer in current.layers if layer.block is None or layer.block._is_open)
 
 
 def _blocks_of(current: AppendContext | None) -> tuple[ContextBlock, ...]:
@@ -93,10 +129,18 @@ class ContextBlock:
         self._is_in_generator = bool(sys._getframe(1).f_code.co_flags & _GENERATOR_FLAGS)
         self._before = before = CONTEXT.get()
         layers = () if self._inherit is False else _open_layers(before)
-        inherited = layers[-1][1] if layers else None
-        inside = self._own.keeping_cause_of(before if self._inherit else inherited)
+        outer = layers[-1] if layers and not self._inherit else _Layer(None, NO_CONTEXT)
+        whole = before or NO_CONTEXT
+        if isinstance(before, _Entered) and before.dropped:
+            whole = AppendContext(labels=before.dropped).within(before)
+        inside = self._own.keeping_cause_of(whole if self._inherit else outer.inside)
+        if inside == self._own:  # it has taken nothing from other blocks
+            outer = _Layer(None, NO_CONTEXT)
+        needs = outer.needs if inside == outer.inside else (*outer.needs, self)
         entered = _Entered(*inside)
-        entered.layers = (*layers, (self, inside))
+        entered.layers = (*layers, _Layer(self, inside, needs))
+        if self._inherit is None and not self._own.labels:
+            entered.dropped = tuple([label for label in whole.labels if label not in inside.labels])
         entered.blocks = (*(block for block in _blocks_of(before) if block._is_open), self)
         CONTEXT.set(entered)
 

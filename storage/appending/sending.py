@@ -6,10 +6,16 @@ from collections.abc import Awaitable
 from functools import partial
 
 from allsource.storage.appending.causes import Send, is_in_handler
+from allsource.storage.appending.contexts import check_decided
 from allsource.storage.appending.outputs import append_output, is_output, send_repeating_timers
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.appends.append import AppendRequest
-from allsource.storage.model.appends.append_context import NO_CONTEXT, AppendContext, with_context
+from allsource.storage.model.appends.append_context import (
+    NO_CONTEXT,
+    AppendContext,
+    is_for_system,
+    with_context,
+)
 from allsource.storage.model.timer_rules.timer_changes import request_key
 
 
@@ -21,6 +27,8 @@ def append_in_context(
     other metadata of their own makes them a new append, so they get `own_key` instead."""
     request = own
     if current is not None and (own.parts or own.timers):
+        if not is_for_system(own):
+            check_decided(current)
         request = with_context(own, current, compress=compress)
         if own.parts:
             request = request._replace(compares_data=True)

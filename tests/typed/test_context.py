@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from contextlib import closing, nullcontext
+from contextlib import ExitStack, closing, nullcontext
+from contextvars import copy_context
 from datetime import timedelta
 from itertools import count
 from uuid import UUID, uuid5
@@ -139,6 +140,73 @@ async def test_a_context_that_does_not_inherit_ignores_the_outer_one(base):
             await base.append("s", NewEvent.json("T"))
         await base.append("s", NewEvent.json("T"))
     assert await added(base) == [(b"", ("bob",)), (b'{"actor":"ada"}', ("ada",))]
+
+
+@pytest.mark.parametrize("metadata", [None, lambda: {"n": 1}])
+async def test_a_task_that_outlives_its_block_must_choose(base, metadata):
+    orders = Typed(base, order_types(), metadata=metadata)
+
+    async def append(*blocks):
+        with ExitStack() as stack:
+            for options in blocks:
+                stack.enter_context(allsource.context(**options))
+            await orders.append("s", OrderPaid(1))
+        return (await added(base))[-1][1]
+
+    def after_the_block(*blocks):
+        with allsource.context(labels=["ada"]):
+            return asyncio.create_task(append(*blocks))
+
+    step = {"metadata": {"step": 1}}
+    for blocks in ([], [step], [step, step]):
+        with pytest.raises(InvalidRequest) as refused:
+            await after_the_block(*blocks)
+        assert refused.value.details["reason"] == "context_ended"
+    assert not await base.list_streams()
+    assert await after_the_block({"inherit": True}) == ("ada",)
+    assert await after_the_block(step, {"inherit": True}, step) == ("ada",)
+    assert await after_the_block({"inherit": False}) == ()
+    assert await after_the_block(step, {"labels": ["bob"]}) == ("bob",)
+
+
+async def test_an_inner_block_does_not_keep_an_outer_one_alive(base):
+    with allsource.context(metadata={"actor": "ada"}):
+        (inner := copy_context()).run(allsource.context(labels=["bob"]).__enter__)
+        with allsource.context():
+            empty = copy_context()
+        await asyncio.create_task(base.append("s", NewEvent.json("T")), context=empty)
+    with pytest.raises(InvalidRequest, match="has ended"):
+        await asyncio.create_task(base.append("s", NewEvent.json("T")), context=inner)
+
+
+def test_an_outbox_row_gets_nothing_from_an_ended_block():
+    with closing(sqlite3.connect(":memory:")) as connection, connection:
+        Outbox().create(connection)
+        with allsource.context(labels=["ada"]):
+            ended = copy_context()
+        with pytest.raises(InvalidRequest, match="has ended"):
+            ended.run(Outbox().append, connection, "s", NewEvent.json("T"))
+
+
+async def test_a_handler_gets_nothing_from_the_ended_block_that_started_its_consumer(allsource_node):
+    async with allsource_node.client(timeout_s=60, causation=True) as client:
+        await client.append("s", NewEvent.json("Cause"))
+        outcome = asyncio.Future()
+
+        @client.consumer("g", types=["Cause"])
+        async def handle(*_):
+            try:
+                outcome.set_result(await client.append("effect", NewEvent.json("T")))
+            except InvalidRequest as error:
+                outcome.set_result(error.details["reason"])
+
+        with allsource.context(labels=["ada"]):
+            running = asyncio.create_task(handle.run())
+        try:
+            assert await asyncio.wait_for(outcome, 60) == "context_ended"
+        finally:
+            handle.stop()
+            await running
 
 
 def test_a_blocking_client_passes_the_context_on(allsource_node):

@@ -39,7 +39,7 @@ from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import ClientClosed, HandlerFailed
 from allsource.cluster.protocol.requests import MemberShare
 from allsource.storage.appending.causes import HandlerCall
-from allsource.storage.appending.contexts import CONTEXT, only
+from allsource.storage.appending.contexts import CONTEXT, derived, only
 from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.groups.group_records import defining, read_definition
 from allsource.storage.model.appends.append_context import NO_CONTEXT, AppendContext, caused_by
@@ -708,7 +708,7 @@ class Consumer[H: Callable[..., Any]]:
 def _context_of(event: Event, options: Options) -> AppendContext:
     """What the handler of a single event adds to its appends."""
     outer = CONTEXT.get()
-    return caused_by(event).within(outer) if options.causation else outer or NO_CONTEXT
+    return derived(caused_by(event).within(outer), outer) if options.causation else outer or NO_CONTEXT
 
 
 async def _timed(on_call: OnCall, handle: Callable[..., Awaitable[object]], *arguments: object) -> None:

@@ -102,6 +102,11 @@ def members_of(metadata: bytes) -> dict[str, msgspec.Raw] | None:
         return None
 
 
+def is_for_system(request: AppendRequest) -> bool:
+    """Whether it appends to a system stream, and so gets nothing from a context."""
+    return any(part.stream.startswith(SYSTEM_PREFIX) for part in request.parts)
+
+
 def with_context(request: AppendRequest, context: AppendContext, *, compress: bool) -> AppendRequest:
     """Add the context to the events and timers. System streams and erased events get nothing."""
 
@@ -119,7 +124,7 @@ def with_context(request: AppendRequest, context: AppendContext, *, compress: bo
             chunks = pack_chunks(merged, compress=compress)
         return chunks, _joined(labels, context.labels)
 
-    if context == NO_CONTEXT or any(part.stream.startswith(SYSTEM_PREFIX) for part in request.parts):
+    if context == NO_CONTEXT or is_for_system(request):
         return request
     parts, all_labels, timers = [], [], []
     for part, part_labels in zip(request.parts, request.labels or [()] * len(request.parts), strict=True):
