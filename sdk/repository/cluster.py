@@ -57,6 +57,7 @@ from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.ordering import Fetch
 from allsource.storage.model.reads.pages import PageRead, PartitionPage, ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.reads.subscriptions import Selection, Span
+from allsource.storage.model.reads.whole import MemoryBound
 from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions.ordered import Read
@@ -256,13 +257,15 @@ class ClusterRepository(EventStreamRepository):
 
     # -- reading
 
-    async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
+    async def _read(
+        self, read: PageRead, *, records: bool = False, bound: MemoryBound | None = None
+    ) -> list[Event]:
         send = self._link.send_read
         if isinstance(read, ReadStream):
-            return (await paging.collect(read, send, unpacking.stream_events)).events
+            return (await paging.collect(read, send, unpacking.stream_events, bound=bound)).events
         if isinstance(read, ReadTag):
-            return (await paging.collect(read, send, unpacking.tag_events)).events
-        return (await paging.collect(read, send, unpacking.partition_events)).events
+            return (await paging.collect(read, send, unpacking.tag_events, bound=bound)).events
+        return (await paging.collect(read, send, unpacking.partition_events, bound=bound)).events
 
     async def _search(self, read: Search) -> Found:
         return await paging.search_page(self._link.send_read, read)

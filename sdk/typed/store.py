@@ -19,12 +19,11 @@ from allsource.storage.model.labels import Condition, Match, labels_of, selectin
 from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.reads.matching import matches
 from allsource.storage.model.reads.notices import Notice
-from allsource.storage.model.reads.pages import ReadStream
-from allsource.storage.model.reads.whole import ALL, MemoryBound
+from allsource.storage.model.reads.whole import ALL
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.loops import AsyncLoop
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
-from allsource.typed.bases import Base, append, checked_base, pages
+from allsource.typed.bases import Base, append, checked_base, pages, read_page
 from allsource.typed.commands import Key, KeyedCommand, Repeated
 from allsource.typed.equal_retries import as_stored
 from allsource.typed.matching_events import read_all, read_newest
@@ -236,8 +235,8 @@ class Typed[V]:
         """A context adds `metadata` to `NewEvent`s and timers too. A retry may have other values in it."""
         if isinstance(fail_if, Condition):  # the store rejects anything else
             self.types._renames.check_query(fail_if.query, "fail_if")
-        check_decided(CONTEXT.get())  # the caller has not asked for the `inherit` below
             fail_if = fail_if._replace(query=self.types._renames.widened(fail_if.query))
+        check_decided(CONTEXT.get())  # the caller has not asked for the `inherit` below
         with context(metadata=self._metadata(), inherit=True) if self._metadata else nullcontext():
             marks = list(marks) if isinstance(marks, Iterator) else marks
             try:
@@ -388,13 +387,16 @@ class Typed[V]:
         backward: bool = False,
     ) -> list[Recorded[V]]:
         """Read a stream's events. `limit` is as in a repository's `read_stream`. Raises `NotFound`."""
+        if limit is ALL:  # the store counts the memory as it reads, however large the events are
+            whole = await read_page(
+                self.base, stream, from_version=from_version, backward=backward, limit=ALL
+            )
+            return [self.types.recorded(event) for event in whole.events]
         if limit is not None:
             whole_number("limit", limit)
-        bound, recorded = MemoryBound(ReadStream), list[Recorded[V]]()
+        recorded: list[Recorded[V]] = []
         async with aclosing(pages(self.base, stream, from_version, backward, limit)) as stream_pages:
             async for page in stream_pages:
-                if limit is ALL and recorded:  # a short stream saves the count
-                    bound.add(page)
                 recorded += map(self.types.recorded, page)
         return recorded
 

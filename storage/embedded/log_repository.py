@@ -105,6 +105,7 @@ from allsource.storage.model.reads.pages import (
     read_from,
 )
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.reads.whole import MemoryBound
 from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY
 from allsource.storage.model.recovery.forced import found_history, reconfigured
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
@@ -591,7 +592,9 @@ class LogRepository(EventStreamRepository):
             raise StreamDeleted(name)
         return abs(number)
 
-    async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
+    async def _read(
+        self, read: PageRead, *, records: bool = False, bound: MemoryBound | None = None
+    ) -> list[Event]:
         storage, partition, most = self._storage, self._partition_of(read), read.limit
         collected: list[Event] = []
         end, newest, dropped, position = self._end(partition), 0, 0, 0
@@ -606,6 +609,8 @@ class LogRepository(EventStreamRepository):
                 wanted = of_types(events, read.types, read.not_types)
                 if isinstance(page, PartitionPage) and hides_records and _has_system_streams(page):
                     wanted = [event for event in wanted if not is_unlisted(event.stream)]
+                if bound is not None:
+                    bound.add(wanted)
                 collected += wanted
                 if len(collected) >= most or not page.next_from:
                     break

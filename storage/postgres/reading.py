@@ -12,6 +12,7 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.partition import DELETIONS, GROUPS, POLICY_STREAM
 from allsource.storage.model.reads.pages import PageRead, ReadPartition, start_of
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.reads.whole import OBJECT_BYTES
 from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres.deleting import STREAM_STATES, TAG_MARKS
 from allsource.storage.postgres.lookups import last_until
@@ -116,9 +117,18 @@ def prepared(read: PageRead, source: EventSource) -> tuple[Range, list[Any]]:
 
 
 @cache
-def full_page(within: Range, *, takes_all: bool, by_type: bool, only_listed: bool, has_labels: bool) -> str:
+def full_page(
+    within: Range,
+    *,
+    takes_all: bool,
+    by_type: bool,
+    only_listed: bool,
+    has_labels: bool,
+    bytes_max: int | None,
+) -> str:
     """The statement that returns a read's events up to its limit, however many it must pass over. `by_type`
-    reads them from the index of a partition's types."""
+    reads them from the index of a partition's types. The result ends with the event that takes its memory
+    above `bytes_max`, as `MemoryBound` counts it."""
     # PostgreSQL needs the type of every argument. The planner drops what follows `true OR`.
     wanted = f"""{within.events(*within.ends(str(NUMBER_MAX)))}
         AND (true OR $1::integer = 0 OR $2::text = '')
@@ -128,4 +138,11 @@ def full_page(within: Range, *, takes_all: bool, by_type: bool, only_listed: boo
         wanted = f"""unnest($6::text[]) AS one_type, LATERAL (
             SELECT * FROM {wanted} AND event_type = ANY (ARRAY[one_type])
             ORDER BY event_type {within.direction}, {page}) AS found"""
-    return f"SELECT {EVENT_COLUMNS}, {labels_column(has_labels)} FROM {wanted} ORDER BY {page}"
+    columns = f"{EVENT_COLUMNS}, {labels_column(has_labels)}"
+    if bytes_max is None:
+        return f"SELECT {columns} FROM {wanted} ORDER BY {page}"
+    size = f"(octet_length(data) + octet_length(metadata_bytes) + {OBJECT_BYTES})"
+    return f"""SELECT {columns} FROM (
+            SELECT *, sum({size}) OVER (ORDER BY {within.order} ROWS UNBOUNDED PRECEDING) - {size} AS taken
+            FROM (SELECT * FROM {wanted} ORDER BY {page}) AS page) AS counted
+        WHERE taken <= {bytes_max} ORDER BY {within.order}"""

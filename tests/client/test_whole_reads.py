@@ -1,11 +1,12 @@
 """A read without a `limit` returns everything, or raises."""
 
 import asyncio
+import tracemalloc
 from dataclasses import dataclass
 
 import pytest
 
-from allsource import Client, InvalidRequest, Match, NewEvent, TooLarge, open_repository
+from allsource import BINARY, Client, InvalidRequest, Match, NewEvent, TooLarge, open_repository
 from allsource.storage.model.reads import whole
 from allsource.typed import EventTypes, Typed
 
@@ -72,6 +73,35 @@ async def test_a_client_reads_everything_or_raises(client, monkeypatch):
 
 async def test_a_repository_reads_everything_or_raises(repository, monkeypatch):
     await check_reads(repository, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    "backend", ["memory", "rocksdb", pytest.param("postgres", marks=pytest.mark.postgres)]
+)
+async def test_large_events_count_before_all_are_in_memory(backend, request, tmp_path, monkeypatch):
+    event_bytes, count = 500_000, 120
+    address = {"memory": "memory://", "rocksdb": f"rocksdb://{tmp_path}"}.get(backend)
+    async with open_repository(address or request.getfixturevalue("postgres_url")) as store:
+        for _ in range(count):
+            result = await store.append(STREAM, NewEvent("E", bytes(event_bytes), encoding=BINARY))
+        monkeypatch.setattr(whole, "BYTES_MAX", 4 * event_bytes)
+        for read in (
+            lambda: store.read_stream(STREAM),
+            lambda: store.read_stream(STREAM, backward=True),
+            lambda: typed(store).read_stream(STREAM),
+            lambda: store.read_tag("t"),
+            lambda: store.read_tag("t", query=Match()),
+            lambda: store.read_partition(result.partition, types=["E"]),
+        ):
+            tracemalloc.start()
+            try:
+                with pytest.raises(TooLarge):
+                    await read()
+                _, peak = tracemalloc.get_traced_memory()
+            finally:
+                tracemalloc.stop()
+            assert peak < event_bytes * count // 2
+        assert len(await store.read_stream(STREAM, from_version=count - 2)) == 3
 
 
 async def test_a_listing_has_every_stream_or_raises(client, repository, monkeypatch):

@@ -11,7 +11,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.reads.pages import PageRead, ReadPartition, ReadStream, ReadTag
 
 BYTES_MAX = 256 << 20
-_OBJECT_BYTES = 512
+OBJECT_BYTES = 512
 """The memory of an event or of a stream's metadata, apart from data and metadata."""
 _FIRST_LIMIT = 1000
 _GROWTH_MAX = 32
@@ -38,13 +38,13 @@ class MemoryBound:
 
     def __init__(self, kind: type[PageRead | StreamInfo]) -> None:
         self._kind = kind
-        self.used = 0
+        self.bytes_max, self.used = BYTES_MAX, 0
 
     def add(self, items: Sequence[Event | StreamInfo]) -> None:
         """Raises `TooLarge` above `BYTES_MAX`."""
-        self.used += _OBJECT_BYTES * len(items)
+        self.used += OBJECT_BYTES * len(items)
         self.used += sum([len(item.data) + len(item.metadata) for item in items if isinstance(item, Event)])
-        if self.used > BYTES_MAX:
+        if self.used > self.bytes_max:
             raise TooLarge(
                 f"the whole result needs more than {BYTES_MAX >> 20} MiB of memory; {_INSTEAD[self._kind]},"
                 " or pass limit=None to hold it all",
@@ -57,21 +57,12 @@ def bound_of(limit: int | None, read: PageRead) -> MemoryBound | None:
     return MemoryBound(type(read)) if limit is ALL else None
 
 
-def read_whole_of(
-    read: PageRead, execute: Callable[[PageRead], Awaitable[list[Event]]]
-) -> Awaitable[list[Event]]:
-    """`read_whole` for a read of events."""
-    return read_whole(type(read), lambda limit: execute(read._replace(limit=limit)))
-
-
-async def read_whole[Item: (Event, StreamInfo)](
-    kind: type[PageRead | StreamInfo], read: Callable[[int], Awaitable[list[Item]]]
-) -> list[Item]:
-    """Everything that `read` has. It takes a limit, and returns fewer items only at the end. A longer
+async def list_whole(read: Callable[[int], Awaitable[list[StreamInfo]]]) -> list[StreamInfo]:
+    """All streams that `read` has. It takes a limit, and returns fewer items only at the end. A longer
     result is read again from its start, so it is as consistent as one call of `read`."""
     items = await read(limit := _FIRST_LIMIT)
     while len(items) >= _FIRST_LIMIT:
-        bound = MemoryBound(kind)
+        bound = MemoryBound(StreamInfo)
         bound.add(items)
         if len(items) < limit:
             break
