@@ -75,7 +75,8 @@ public class Calls {
     }
 
     static void consume() throws Exception {
-        JoinGroup options = new JoinGroup().addTypesItem("Counted").from("2020-01-01T00:00:00Z").leaseMs(120_000L);
+        JoinGroup options = new JoinGroup().prefixes(null).addTypesItem("Counted");
+        options.from("2020-01-01T00:00:00Z").leaseMs(120_000L);
         String member = Calls.<MemberLease>call("joinGroup", "billing", options).getMember();
         FetchedBatch batch;
         do batch = call("fetchBatch", "billing", member);

@@ -36,7 +36,7 @@ from allsource.node.http.appends import (
 from allsource.storage.model.appends.append import MARKS_MAX
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, EVENT_TYPE_BYTES_MAX, JSON
-from allsource.storage.model.labels import MATCHES_MAX, Query
+from allsource.storage.model.labels import MATCHES_MAX, Query, empty_filter
 from allsource.storage.model.timers import TIMERS_MAX
 
 _SHORT = 1024
@@ -300,7 +300,12 @@ def one_query(text: bytes, name: str) -> Query:
     """The items of a query by itself, as a read takes them. Errors begin with `name`."""
     try:
         rawjson.check_json(text)
-        return condition_of(one_condition(b'{"query":%b}' % text), "").query
+        draft = one_condition(b'{"query":%b}' % text)
+        for i, item in enumerate(draft.query):
+            for key, names in item.items():
+                if names == []:
+                    raise empty_filter(f"query[{i}].{key}")
+        return condition_of(draft, "").query
     except InvalidRequest as error:
         raise InvalidRequest(f"{name}: {error.message.replace('the body', 'the value', 1)}") from None
 

@@ -166,8 +166,9 @@ class _Subscription(DCBSubscription[Any]):
 
 
 def _query_of(query: DCBQuery | None) -> list[Match]:
-    try:
-        return [] if query is None else [Match(item.tags, item.types) for item in query.items]
+    items = () if query is None else query.items
+    try:  # for the library, an empty list does not restrict
+        return [Match(item.tags or (), item.types or ()) for item in items]
     except InvalidRequest as error:
         raise translated(error) from error
 

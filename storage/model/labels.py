@@ -70,14 +70,23 @@ class _MatchFields(NamedTuple):
 
 
 class Match(_MatchFields):
-    """An item of a query. An event matches if it has all the `labels`, and one of the `types`. An empty
-    list does not restrict. The constructor raises `InvalidRequest`."""
+    """An item of a query. An event matches if it has all the `labels`, and one of the `types`. Omit either
+    for no restriction. The constructor raises `InvalidRequest`, also for an empty list or set."""
 
     __slots__ = ()
 
     def __new__(cls, labels: Iterable[str] = (), types: Iterable[str] = ()) -> Self:
         names = _unique("types", types, "event types", check_event_type, MATCH_TYPES_MAX)
-        return new_tuple(cls, (labels_of("labels", labels), names))
+        wanted = labels_of("labels", labels)
+        for argument, given, unique in (("labels", labels, wanted), ("types", types, names)):
+            if not (unique or given is None or isinstance(given, tuple)):
+                raise empty_filter(argument)
+        return new_tuple(cls, (wanted, names))
+
+
+def empty_filter(argument: str) -> InvalidRequest:
+    """The error for an empty list, which a program may have computed, and must not select every event."""
+    return InvalidRequest(f"{argument} is empty: name at least one, or omit it to select events with any")
 
 
 Query = Annotated[tuple[Match, ...], Meta(max_length=MATCHES_MAX)]

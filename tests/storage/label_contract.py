@@ -80,7 +80,8 @@ class LabelContract:
         stored = await fill(events, random := Random(seed))
         for _ in range(30):
             item = Match(
-                random.sample(LABELS, random.randint(1, 2)), random.sample(TYPES, random.randint(0, 2))
+                random.sample(LABELS, random.randint(1, 2)),
+                random.sample(TYPES, random.randint(0, 2)) or (),
             )
             not_types, tag = random.sample(TYPES, random.randint(0, 1)), random.choice([None, None, "t"])
             since, until = (random.choice([None, random.choice(stored).timestamp]) for _ in range(2))
@@ -121,8 +122,8 @@ class LabelContract:
         for _ in range(30):
             query = [
                 Match(
-                    random.sample(LABELS, random.choice([0, 1, 1, 2])),
-                    random.sample(TYPES, random.randint(0, 2)),
+                    random.sample(LABELS, random.choice([0, 1, 1, 2])) or (),
+                    random.sample(TYPES, random.randint(0, 2)) or (),
                 )
                 for _ in range(random.randint(1, 3))
             ]

@@ -87,8 +87,8 @@ class Writer:
         random = self._random
         return [
             Match(
-                random.sample(LABELS, random.choices((0, 1, 2), (1, 12, 7))[0]),
-                random.sample(TYPES, random.choice((0, 1, 1, 2))),
+                random.sample(LABELS, random.choices((0, 1, 2), (1, 12, 7))[0]) or (),
+                random.sample(TYPES, random.choice((0, 1, 1, 2))) or (),
             )
             for _ in range(random.choices((0, 1, 2, 3), (1, 20, 8, 2))[0])
         ]

@@ -1108,12 +1108,10 @@ export interface components {
         };
         /**
          * JoinGroup
-         * @description The options of a member. An empty filter selects all events.
+         * @description The options of a member. Without a filter, it gets all events.
          */
         JoinGroup: {
-            /** @default [] */
             prefixes?: string[];
-            /** @default [] */
             types?: string[];
             /** @default [] */
             not_types?: string[];

@@ -246,14 +246,15 @@ _Types = Annotated[
     list[Annotated[str, Meta(extra_json_schema=schemas.EVENT_TYPE)]], Meta(max_length=TYPES_MAX)
 ]
 _Prefix = Annotated[str, Meta(extra_json_schema=schemas.SELECTING_PREFIX)]
+_NOT_EMPTY = Meta(extra_json_schema={"minItems": 1})
 _BatchNumber = Annotated[int, Meta(ge=1, le=NUMBER_MAX, description="The `batch` of the last fetch.")]
 
 
 class JoinGroup(msgspec.Struct, forbid_unknown_fields=True):
-    """The options of a member. An empty filter selects all events."""
+    """The options of a member. Without a filter, it gets all events."""
 
-    prefixes: Annotated[list[_Prefix], Meta(max_length=PREFIXES_MAX)] = []
-    types: _Types = []
+    prefixes: Annotated[list[_Prefix], Meta(max_length=PREFIXES_MAX), _NOT_EMPTY] | UnsetType = UNSET
+    types: Annotated[_Types, _NOT_EMPTY] | UnsetType = UNSET
     not_types: _Types = []
     notices: Annotated[bool, Meta(description="Also deliver each deletion as an event.")] = False
     ordered: Annotated[bool, Meta(description="One member gets all events, causes first.")] = False

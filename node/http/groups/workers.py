@@ -62,6 +62,7 @@ from allsource.storage.model.errors import (
     Overloaded,
     ShuttingDown,
 )
+from allsource.storage.model.labels import empty_filter
 from allsource.storage.model.reads.subscriptions import EventSource, selection_of
 
 MEMBERS_MAX = 128
@@ -394,7 +395,9 @@ class WorkerRoutes:
 
 
 def _options(group: str, body: shapes.JoinGroup) -> Options:
-    # Unlike elsewhere, an empty list is allowed: Java's generated client sends it for an unset filter.
+    for key, given in (("prefixes", body.prefixes), ("types", body.types)):
+        if given == []:
+            raise empty_filter(key)
     prefixes, types = body.prefixes or None, body.types or None
     return Options(
         group,

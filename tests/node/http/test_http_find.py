@@ -156,6 +156,8 @@ async def test_bad_requests_are_rejected(shop: Shop) -> None:
         assert (await shop.ask("/v1/events", **query))[0] in (400, 413)
     for text in ("{}", "[]", '[{"label": ["x"]}]', '[], "after": 1', '[{"labels": ["x"], "labels": []}]'):
         assert (await shop.ask("/v1/tags/t/events", query=text))[0] == 400
+    for text in ('[{"types": []}]', '[{"labels": [], "types": ["S"]}]'):
+        assert (await shop.ask("/v1/tags/t/events", query=text))[0] == 400
     assert (await shop.ask("/v1/tags/t/events", query="[{}]", type="S"))[0] == 400
     for body in ({}, {"labels": []}, {"labels": "x"}, {"labels": ["x"], "dryrun": True}):
         assert (await shop.ask("/v1/erasures", body))[0] == 400

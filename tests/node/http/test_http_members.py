@@ -752,12 +752,18 @@ async def test_deleted_events_are_reported(client, http):
     assert any("2 deleted events" in warning for warning in member.warnings)
 
 
+@pytest.mark.parametrize("key", ["prefixes", "types"])
+async def test_an_empty_filter_is_refused(http, key):
+    with pytest.raises(InvalidRequest, match=key):
+        await join(http, **{key: []})
+
+
 # -- grants and limits
 
 
 async def test_a_member_has_the_grants_of_its_user_and_belongs_to_that_user(node, client, http, users):
     with pytest.raises(AccessDenied):
-        await join(http, prefixes=[])
+        await call(http, "POST", "/v1/groups/g/members", {})
     await fill(client, "s-1", 1)
     member = await join(http)
     await member.take(1)

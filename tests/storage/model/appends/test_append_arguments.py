@@ -90,6 +90,8 @@ def test_a_query_is_validated_when_it_is_built() -> None:
         Match([str(number) for number in range(LABELS_MAX + 1)])
     for build in (
         lambda: Match(types="Placed"),
+        lambda: Match(types=[]),
+        lambda: Match(set(), ["Placed"]),
         lambda: Condition(["x"]),
         lambda: Condition([], after=-1),
         lambda: request_of(("a{t}", EVENT, "any"), fail_if=[Match(["x"])]),
