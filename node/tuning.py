@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import resource
 import sys
@@ -52,7 +51,9 @@ def tune_memory() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(15_000, 20, 100)
-    with suppress(OSError, AttributeError):  # only glibc has mallopt
+    with suppress(ImportError, OSError, AttributeError):  # only glibc has mallopt
+        import ctypes
+
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_MMAP_THRESHOLD, LARGE_BYTES)
         mallopt(_M_TRIM_THRESHOLD, _SPARE_BYTES)

@@ -36,9 +36,16 @@ def require_rocksdb() -> None:
     """Raise `StorageFault` unless RocksDB can be loaded."""
     require_posix("RocksDB storage (rocksdict)")
     try:
-        import_module("rocksdict")
-        import_module("lz4.block")
+        for module in ("ctypes", "rocksdict", "lz4.block"):
+            import_module(module)
     except ImportError as error:
+        if advice := missing_part_of_python(error):
+            raise StorageFault(f"RocksDB storage cannot run: {advice}") from None
+        if sys.version_info[:2] > (3, 14):
+            raise StorageFault(
+                f"use Python 3.14: RocksDB storage needs the package rocksdict, which has no build for this"
+                f" Python ({_python()}). The postgres backend runs on it. {_WORKS} (docs/platforms.md)"
+            ) from None
         is_absent = isinstance(error, ModuleNotFoundError)
         state = "is not installed" if is_absent else f"cannot be loaded ({error})"
         raise StorageFault(
@@ -46,6 +53,17 @@ def require_rocksdb() -> None:
             f" rocksdict==0.3.29 lz4. If pip finds no wheel for this Python ({_python()}), use CPython 3.14"
             f" on x86-64 or ARM64, or the postgres backend. {_WORKS} (docs/platforms.md)"
         ) from None
+
+
+def missing_part_of_python(error: BaseException) -> str:
+    """The message for a failed import of an optional part of the standard library; empty for other
+    errors."""
+    if not isinstance(error, ModuleNotFoundError) or error.name not in sys.stdlib_module_names:
+        return ""
+    return (
+        f"this Python ({_python()}) was built without the module {error.name.lstrip('_')}; use one that has"
+        " it (docs/platforms.md)"
+    )
 
 
 def _python() -> str:

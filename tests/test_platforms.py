@@ -7,12 +7,16 @@ import os
 import subprocess
 import sys
 import tomllib
+from collections import namedtuple
 from pathlib import Path
 
 import pytest
+import zstandard
 from packaging.requirements import Requirement
 
 from allsource.cli.control.cluster import write_config
+from allsource.storage.model.errors import StorageFault
+from allsource.storage.platform import require_rocksdb
 from allsource.testing.node import MemoryNode
 
 pytestmark = pytest.mark.process
@@ -86,6 +90,12 @@ for module, names in [
         delattr(module, name)
 asyncio.SelectorEventLoop.add_signal_handler = asyncio.AbstractEventLoop.add_signal_handler
 """
+BARE_PYTHON = """
+import sys
+sys.modules.update(dict.fromkeys("_bz2 _ctypes _curses _dbm _lzma _sqlite3 _uuid _zstd readline".split()))
+"""
+"""Python as it is built without the headers of its optional libraries."""
+ADVICE = "use Python 3.14" if sys.version_info >= (3, 15) else "pip install rocksdict=="
 COMMAND = "from allsource.cli import main; main()"
 either_platform = pytest.mark.parametrize("platform", [NO_WHEELS, NO_POSIX], ids=["no wheels", "no POSIX"])
 
@@ -144,7 +154,7 @@ with BlockingClient(address, secret=secret) as client:
 @either_platform
 def test_the_library_works_and_rocksdb_says_what_is_missing(run, node, platform, tmp_path):
     said = run(platform, LIBRARY, node.address, node.secret, tmp_path.name).stdout
-    assert ("pip install rocksdict==" if platform is NO_WHEELS else "POSIX") in said
+    assert (ADVICE if platform is NO_WHEELS else "POSIX") in said
     assert not list(tmp_path.iterdir())
 
 
@@ -160,6 +170,37 @@ def test_commands_that_connect_to_a_cluster_work(run, node):
     assert "order-1" in command("tail")
     command("export", "events.jsonl.zst")
     command("import", "events.jsonl.zst", "--new-times")
+
+
+def test_the_library_needs_no_optional_module_of_python(run, node, tmp_path):
+    others = "import allsource.outbox.relay, allsource.testing.working; from allsource import *\n"
+    said = run(BARE_PYTHON, others + LIBRARY, node.address, node.secret, tmp_path.name).stdout
+    assert "without the module ctypes" in said
+    assert not list(tmp_path.iterdir())
+
+
+def test_commands_need_an_optional_module_of_python_only_to_use_it(run, node, tmp_path):
+    row = b'{"stream": "bare-1", "type": "Placed", "data": 7, "timestamp": "2020-01-01T00:00:00Z"}'
+    (tmp_path / "rows.jsonl.zst").write_bytes(zstandard.compress(row))
+    program = (
+        "from allsource.cli.app import cli, run\n"
+        "assert not any(run([name, '--help']) for name in cli.list_commands(None))\n"
+        "assert run(['import', 'rows.jsonl.zst', '--new-times']) == 0\n"
+        "assert run(['export', 'events.jsonl.zst']) == 0\n"
+        "assert run(['import', 'rows.jsonl.zst', '--sort']) == 1\n"
+    )
+    done = run(BARE_PYTHON, program, ALLSOURCE_NODE=node.address, ALLSOURCE_SECRET=node.secret)
+    assert "without the module sqlite3" in done.stderr
+    with node.blocking_client() as client:
+        assert [event.json() for event in client.stream("bare-1")] == [7]
+
+
+def test_on_a_python_without_a_build_of_rocksdb_the_error_begins_with_the_remedy(monkeypatch):
+    monkeypatch.setitem(sys.modules, "rocksdict", None)
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "version_info", namedtuple("Version", "major minor")(3, 15))
+        with pytest.raises(StorageFault, match=r"^use Python 3\.14"):
+            require_rocksdb()
 
 
 def test_every_command_has_its_help_without_posix(run):
@@ -188,7 +229,7 @@ def test_commands_that_need_rocksdb_say_so_and_create_nothing(run, platform, lin
     config = write_config(tmp_path, ["n1", "n2", "n3"], cluster_name="portable", secret="s" * 32)
     said = run(platform, COMMAND, *line.split(), status=1, TMPDIR=str(tmp_path)).stderr
     assert "rocksdict" in said
-    assert ("pip install rocksdict==" if platform is NO_WHEELS else "POSIX") in said
+    assert (ADVICE if platform is NO_WHEELS else "POSIX") in said
     assert list(tmp_path.iterdir()) == [config]
 
 

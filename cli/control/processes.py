@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import os
 import signal
 import subprocess
@@ -45,6 +44,8 @@ def die_with_parent() -> bool:
     if parent is None:
         return False
     if sys.platform == "linux":
+        import ctypes  # Python may lack it, and the commands of a client load this module
+
         ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != int(parent):
         raise SystemExit(f"the parent process ({parent}) has exited")

@@ -4,13 +4,13 @@ backups can each supply a part, in any order, and a stream can be larger than th
 from __future__ import annotations
 
 import pickle
-import sqlite3
 from collections.abc import Iterable, Iterator
 from itertools import starmap
 from typing import NamedTuple
 
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES, may_be_copy
 from allsource.cli.transfer.stream_state.deletions import copy_key
+from allsource.cli.transfer.temporary import temporary_database
 from allsource.storage.model.events import Event
 
 _SCHEMA = """
@@ -41,7 +41,7 @@ class Spool:
     """The methods raise `sqlite3.Error` if the temporary file fails."""
 
     def __init__(self) -> None:
-        self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
+        self._database = temporary_database()
         self._database.executescript(_SCHEMA)
 
     def close(self) -> None:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import re
-import sqlite3
 from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -22,6 +22,9 @@ from allsource.storage.postgres.driver import dial, quoted, untraced
 from allsource.storage.postgres.failures import connection_errors, explain, is_lost
 from allsource.storage.postgres.liveness import Liveness, Replaced, connection_class, repeating
 from allsource.storage.postgres.target import parse_target
+
+with suppress(ModuleNotFoundError):  # Python may lack it
+    import sqlite3
 
 Statement = tuple[str, Sequence[str]]
 """SQL with `?` placeholders, and their values."""
@@ -224,6 +227,7 @@ class _Sqlite:
     awaits_tables = False
 
     def __init__(self, path: Path) -> None:
+        import_module("sqlite3")  # raises if Python lacks it
         self.location = str(path)
         self._path = path
         self._connection: sqlite3.Connection | None = None

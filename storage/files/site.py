@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import hashlib
 import os
 import struct
@@ -48,6 +47,8 @@ def file_system_id(path: Path) -> str:
 
 def _birth_and_mount(path: Path) -> tuple[str, str]:
     """When the file was created, and the id of its mount. Each is empty if the system does not tell."""
+    import ctypes  # Python may lack it, and the commands of a client load this module
+
     statx, result = getattr(ctypes.CDLL(None), "statx", None), ctypes.create_string_buffer(_STATX.size)
     wanted = _BIRTH_TIME | _MOUNT_ID | _UNIQUE_MOUNT_ID
     if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, wanted, result):

@@ -9,7 +9,6 @@ import has thus stored the causes of all that it has stored.
 from __future__ import annotations
 
 import pickle
-import sqlite3
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
@@ -18,7 +17,7 @@ from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.importer.batching import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, weight_of
 from allsource.cli.transfer.importer.reused_ids import ReusedIds
 from allsource.cli.transfer.stream_state.deletions import Removal
-from allsource.cli.transfer.temporary import explaining_disk_errors
+from allsource.cli.transfer.temporary import explaining_disk_errors, temporary_database
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import is_reserved, partition_of
@@ -43,7 +42,7 @@ class CausalOrder:
         self._sources = max(sources, 1)
         self._partitions = partitions
         self._latest_by_source: dict[int, int] = {}
-        self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
+        self._database = temporary_database()
         # Here, a *run* is consecutive items with one time, and not a run of `export`.
         self._database.execute("CREATE TABLE runs (time, items)")
         self._database.execute("CREATE INDEX by_time ON runs (time)")

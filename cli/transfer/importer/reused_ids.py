@@ -7,12 +7,11 @@ events with one id, only one may begin a part. A temporary SQLite database holds
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable
 
 from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.export_format.lines import Stored
-from allsource.cli.transfer.temporary import explaining_disk_errors
+from allsource.cli.transfer.temporary import explaining_disk_errors, temporary_database
 from allsource.storage.model.partition import partition_of
 
 _BATCH = 1000
@@ -27,7 +26,7 @@ class ReusedIds:
 
     def __init__(self, partitions: int) -> None:
         self._partitions = partitions
-        self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
+        self._database = temporary_database()
         self._database.execute("CREATE TABLE ids (id, may_continue_part, line, item)")
         self._rows: list[tuple[bytes, bool, int, int]] = []
         self._previous_stream_and_time: tuple[str, int] = ("", 0)

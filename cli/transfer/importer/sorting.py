@@ -6,7 +6,6 @@ checked for missing lines first. It then gets new section ends, and its deletion
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable, Iterator
 
 from allsource.cli.event_text.event_fields import Fields, fields_of
@@ -15,7 +14,7 @@ from allsource.cli.transfer.export_format.completeness import Completeness
 from allsource.cli.transfer.export_format.lines import SectionEnd, header_in, other_bytes, section_end_in
 from allsource.cli.transfer.inputs.events import EventReader
 from allsource.cli.transfer.stream_state.timers import InputTimers
-from allsource.cli.transfer.temporary import explaining_disk_errors
+from allsource.cli.transfer.temporary import explaining_disk_errors, temporary_database
 from allsource.storage.model.errors import InvalidRequest
 
 BATCH_BYTES = 4 << 20
@@ -39,7 +38,7 @@ class SortedInput:
         """The input's timers. They are not sorted, because they are set after all events."""
         self._header: Record | None = None
         self._last_place: Place | None = None
-        self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
+        self._database = temporary_database()
         self._database.execute("CREATE TABLE records (time, line, item, text)")
 
     def add(self, records: Iterable[Record]) -> None:

@@ -3,13 +3,16 @@ overlap."""
 
 from __future__ import annotations
 
-import sqlite3
 import weakref
+from typing import TYPE_CHECKING
 
 from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.export_format.lines import Stored
-from allsource.cli.transfer.temporary import explaining_disk_errors
+from allsource.cli.transfer.temporary import explaining_disk_errors, temporary_database
 from allsource.storage.model.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    import sqlite3
 
 IN_MEMORY = 100_000
 """At least this many of the last rows are in memory. Older ones are in a temporary SQLite database."""
@@ -56,7 +59,7 @@ class SeenRows:
             return
         with explaining_disk_errors():
             if self._database is None:
-                self._database = sqlite3.connect("", check_same_thread=False)  # deleted when it is closed
+                self._database = temporary_database(check_same_thread=False)
                 weakref.finalize(self, self._database.close)
                 self._database.execute("CREATE TABLE rows (key PRIMARY KEY) WITHOUT ROWID")
             self._database.executemany("INSERT OR IGNORE INTO rows VALUES (?)", rows)

@@ -11,12 +11,12 @@ import codecs
 import gzip
 import threading
 import zlib
-from collections.abc import Callable, Iterator
-from compression import zstd
-from io import BufferedIOBase, BufferedReader
+from collections.abc import Buffer, Callable, Iterator
+from io import BufferedIOBase, BufferedReader, BytesIO, RawIOBase
 from itertools import chain
 
 import webencodings
+import zstandard
 
 from allsource.storage.model.errors import InvalidRequest
 
@@ -24,11 +24,8 @@ AHEAD_BYTES_MAX = 8 << 20
 """The limit for text that was read but not yet taken."""
 _BLOCK = 1 << 20
 _FIELD_BYTES_MAX = 16
-_OPENERS: dict[bytes, Callable[[BufferedIOBase], BufferedIOBase]] = {
-    b"\x1f\x8b": gzip.open,
-    b"\x28\xb5\x2f\xfd": zstd.open,
-    b"\x50\x2a\x4d\x18": zstd.open,  # the skippable frame with which `pzstd` begins
-}
+_ZSTD_STEP = 512
+"""So many bytes expand to at most 16 MiB."""
 NOT_UTF8 = (
     "the input is not UTF-8 text. Name its encoding, such as --encoding windows-1252 or utf-16-le. Save a"
     " workbook as CSV, and decompress anything but gzip and zstd"
@@ -44,6 +41,43 @@ class _Arrived(BufferedIOBase):
     def read(self, size: int | None = -1, /) -> bytes:
         """What has arrived, except that a short field, such as gzip's magic number, is read whole."""
         return self._file.read1(size) if size and size > _FIELD_BYTES_MAX else self._file.read(size)
+
+
+class _Zstd(RawIOBase):
+    """The content of zstd frames. Python may be built without `compression.zstd`, and the reader of
+    `zstandard` takes a frame that is cut off for complete."""
+
+    def __init__(self, file: BufferedIOBase) -> None:
+        self._file = file
+        self._unpacker = zstandard.ZstdDecompressor()
+        self._frame: zstandard.ZstdDecompressionObj | None = None
+        self._after_frame = b""
+        self._content = BytesIO()
+
+    @classmethod
+    def open(cls, file: BufferedIOBase) -> BufferedIOBase:
+        return BufferedReader(cls(file))
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Buffer, /) -> int:
+        while not (size := self._content.readinto(buffer)):
+            if not (packed := self._after_frame or self._file.read(_ZSTD_STEP)):
+                if self._frame:
+                    raise EOFError("it ends inside a frame")
+                break
+            frame = self._frame or self._unpacker.decompressobj()
+            self._content = BytesIO(frame.decompress(packed))
+            self._frame, self._after_frame = (None, frame.unused_data) if frame.eof else (frame, b"")
+        return size
+
+
+_OPENERS: dict[bytes, Callable[[BufferedIOBase], BufferedIOBase]] = {
+    b"\x1f\x8b": gzip.open,
+    b"\x28\xb5\x2f\xfd": _Zstd.open,
+    b"\x50\x2a\x4d\x18": _Zstd.open,  # the skippable frame with which `pzstd` begins
+}
 
 
 def text_of(file: BufferedReader, encoding: str | None = None) -> Iterator[bytes]:
@@ -65,7 +99,7 @@ def text_of(file: BufferedReader, encoding: str | None = None) -> Iterator[bytes
             yield from map(str.encode, webencodings.iter_decode(blocks, named, "strict")[0])
     except UnicodeError as error:
         raise InvalidRequest(f"the input is cut off, or needs another --encoding: {error}") from None
-    except (EOFError, gzip.BadGzipFile, zlib.error, zstd.ZstdError) as error:
+    except (EOFError, gzip.BadGzipFile, zlib.error, zstandard.ZstdError) as error:
         raise InvalidRequest(f"the compressed input is cut off or corrupt: {error}") from None
 
 

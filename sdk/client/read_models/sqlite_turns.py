@@ -14,7 +14,6 @@ long call keeps the repetition from running alone, the timeout grows instead.
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 import threading
 import types
 from collections.abc import Coroutine, Generator
@@ -28,6 +27,9 @@ from weakref import WeakValueDictionary
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.running_calls import own_timer, untimed
 from allsource.storage.model.backoff import backoff_s
+
+with suppress(ModuleNotFoundError):  # Python may lack it, and then nobody has a connection
+    import sqlite3
 
 HOLD_S = 5.0
 """How long a transaction may hold calls midway, beyond twice the duration of the one before it."""

@@ -145,6 +145,11 @@ def test_highly_compressed_input_is_expanded_in_bounded_blocks(pack):
     assert max(sizes) <= 17 << 20
 
 
+def test_the_skippable_frames_of_zstd_are_skipped():
+    skippable = b"\x50\x2a\x4d\x18\x04\0\0\0size"
+    assert read(SlowPipe(2 * (skippable + zstandard.compress(b"a\n")), 100)) == b"a\na\n"
+
+
 @pytest.mark.parametrize("start", [b" ", b"\n", b'{"a":"', b'[{"a":[', b"{}"])
 def test_endless_input_is_rejected(start):
     splitter = Splitter(100)
