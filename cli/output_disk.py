@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from allsource.cli.targets import Target
 from allsource.config.disk import reserve_on, working_bytes_on
-from allsource.config.resources import KEEP_FREE_VARIABLE, withheld_bytes
+from allsource.config.resources import KEEP_FREE_VARIABLE, mounts_sharing_space, share_space, withheld_bytes
 from allsource.config.schema import StorageSettings
 from allsource.config.values import AUTO
 from allsource.storage.files.checkpoint import size_of
@@ -46,8 +46,9 @@ class OutputDisk(NamedTuple):
         """Look for nodes on the disk of `path`: in the config file of `target`, and else in `view`, the
         status of its cluster."""
         place = _nearest_existing(path)
-        size, withheld = shutil.disk_usage(place).total, withheld_bytes(place)
-        stores = _configured(place, target) or _running(place, view)
+        mounts = [place, *mounts_sharing_space(place)]  # these may have other device numbers
+        size, withheld = shutil.disk_usage(place).total, max(map(withheld_bytes, mounts))
+        stores = _configured(place, target) or _running(mounts, view)
         if not stores:
             return cls(path, "", withheld and withheld + reserve_on(size, AUTO))
         reserve = max(store.reserve_bytes for store in stores)
@@ -97,20 +98,21 @@ def _configured(place: Path, target: Target) -> list[_Store]:
     stores = dict[Path, _Store]()
     for node, data_dir in target.data_dirs:
         with suppress(OSError):  # the node runs on another machine
-            if data_dir.stat().st_dev == place.stat().st_dev and data_dir not in stores:
+            if data_dir not in stores and share_space(data_dir, place):
                 stored = size_of(data_dir) if os.access(data_dir, os.R_OK) else sys.maxsize
                 stores[data_dir] = _Store(node, target.reserve_bytes, stored)
     return list(stores.values())
 
 
-def _running(place: Path, view: Mapping[str, Any]) -> list[_Store]:
+def _running(mounts: list[Path], view: Mapping[str, Any]) -> list[_Store]:
     """These need no config file, and may run in another container. Only some users see their sizes."""
-    here, machines = file_system_id(place), (view.get("space") or {}).get("machines", ())
+    here = set(map(file_system_id, mounts)) - {""}
+    machines = (view.get("space") or {}).get("machines", ())
     stored = {machine["machine"]: machine["stored_bytes"] for machine in machines}
     return [
         _Store(node["id"], node["reserve_bytes"], stored.get(node["machine"] or node["id"], sys.maxsize))
         for node in view.get("nodes", ())
-        if here and node.get("file_system_id") == here
+        if node.get("file_system_id") in here
     ]
 
 

@@ -16,6 +16,9 @@ from pathlib import Path, PurePosixPath
 
 KEEP_FREE_VARIABLE = "ALLSOURCE_KEEP_FREE"
 _SELF = Path("/proc/self")
+_MEASUREMENTS = 3
+_LOCAL_FILE_SYSTEMS = ("bcachefs", "btrfs", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs")
+"""A look at any other mount could hang with its server, or start an automounter."""
 _MEMORY_LIMITS = ("memory.max", "memory.high", "memory.limit_in_bytes")
 """Above `memory.high`, systemd's `MemoryHigh=`, the kernel throttles a process instead of killing it."""
 
@@ -74,6 +77,29 @@ def withheld_bytes(path: Path) -> int:
     return 0
 
 
+def share_space(one: Path, other: Path) -> bool:
+    """Whether a write to one of these paths takes the other's free space. Raises `OSError`.
+
+    A container's overlay, a btrfs subvolume and a ZFS dataset have device numbers of their own, but report
+    the free space of their disk. That changes while it is in use, so it is measured before and after.
+    """
+    if one.stat().st_dev == other.stat().st_dev:
+        return True
+    for _ in range(_MEASUREMENTS):
+        before, free, after = (shutil.disk_usage(path).free for path in (one, other, one))
+        if free and min(before, after) <= free <= max(before, after):
+            return True
+    return False
+
+
+def mounts_sharing_space(path: Path, process: Path = _SELF) -> Iterator[Path]:
+    """The local mount points that `share_space` with `path`. In a container, /etc/hosts is usually one."""
+    for kind, _, _, point in _mount_table(process):
+        with suppress(OSError):  # it may be hidden from this user
+            if kind in _LOCAL_FILE_SYSTEMS and share_space(path, point):
+                yield point
+
+
 def _groups(controller: str, process: Path) -> Iterator[Path]:
     """The directories of the process's groups that may have this controller, and of their ancestors."""
     own: dict[str, PurePosixPath] = {}
@@ -89,13 +115,19 @@ def _groups(controller: str, process: Path) -> Iterator[Path]:
 
 
 def _mounts(controller: str, process: Path) -> Iterator[tuple[str, str, Path]]:
-    """The type, the mounted group and the mount point of each tree (proc_pid_mountinfo(5))."""
+    """The type, the mounted group and the mount point of each tree."""
+    for kind, options, root, point in _mount_table(process):
+        if kind == "cgroup2" or (kind == "cgroup" and controller in options.split(",")):
+            yield kind, root, point
+
+
+def _mount_table(process: Path) -> Iterator[tuple[str, str, str, Path]]:
+    """The type, the options, the root and the mount point of each mount (proc_pid_mountinfo(5))."""
     for line in _text(process / "mountinfo").splitlines():
         mount, _, file_system = line.partition(" - ")
         match mount.split(" "), file_system.split(" "):
             case [_, _, _, root, point, *_], [kind, _, options]:
-                if kind == "cgroup2" or (kind == "cgroup" and controller in options.split(",")):
-                    yield kind, _unescaped(root), Path(_unescaped(point))
+                yield kind, options, _unescaped(root), Path(_unescaped(point))
 
 
 def _unescaped(path: str) -> str:

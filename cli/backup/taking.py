@@ -67,7 +67,16 @@ async def take_backup(
         if verifying and not full:  # once a lost file is recorded, a new chain begins
             await asyncio.to_thread(lambda: Verification(archive, earlier[-1:]).check_sizes())
         copy = partial(_copy, nodes, archive, disk, empty, progress, allow_archived=allow_archived)
-        taken, cut_at = await copy(full=full)
+        has_leftovers = bool(disk and (full or not earlier) and archive.ids(UNFINISHED))
+        try:
+            taken, cut_at = await copy(full=full)
+        except OSError as error:
+            if not (has_leftovers and means_full(error)):
+                raise
+            # The store may have shrunk since, so a backup that begins again may fit.
+            note("allsource: an unfinished backup takes space that this one needs, so it is removed")
+            await asyncio.to_thread(archive.abandon)
+            taken, cut_at = await copy(full=True)
         if fault := await _fault_in(archive, taken.manifest, verifying):
             note(f"allsource: backup {taken.manifest.id} is damaged ({fault}), so a new chain begins")
             taken, cut_at = await copy(full=True)
@@ -88,7 +97,8 @@ async def take_backup(
 @contextmanager
 def _when_full(archive: Archive, disk: OutputDisk) -> Iterator[None]:
     """If the disk is full, give the space back to the node or to the existing chain. Otherwise every later
-    backup would resume one that does not fit. A first backup on a disk of its own is kept."""
+    backup would resume one that does not fit. A first backup on a disk of its own is kept, in case the
+    disk grows."""
     try:
         yield
     except OSError as error:

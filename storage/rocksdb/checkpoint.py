@@ -20,6 +20,7 @@ from pathlib import Path
 
 from rocksdict import Checkpoint
 
+from allsource.config.resources import share_space
 from allsource.storage.files.checkpoint import (
     CheckpointFailed,
     built_at,
@@ -105,7 +106,7 @@ def _check_free_space(database: Database, place: Path, disk_free_bytes_min: int,
     if near:
         return
     needed = memtables + size_of(database.path)
-    if place.stat().st_dev == database.path.stat().st_dev:  # another mount of the same file system
+    if share_space(place, database.path):  # another mount of the same disk
         needed += disk_free_bytes_min + working_bytes(database)
     free = free_bytes(place)
     if free < needed:

@@ -7,6 +7,7 @@ import errno
 import os
 import shutil
 import sys
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -21,6 +22,7 @@ from allsource.cli.file_locks import awaited_directory
 from allsource.cli.output_disk import OutputDisk
 from allsource.cli.targets import Target, find_target
 from allsource.client import BINARY, Client, NewEvent
+from allsource.config import resources
 from allsource.config.disk import reserve_on, working_bytes_on
 from allsource.config.load import load_settings
 from allsource.config.resources import KEEP_FREE_VARIABLE
@@ -29,6 +31,7 @@ from allsource.node import backups
 from allsource.node.admission.redaction import _public_status
 from allsource.node.admission.users import User
 from allsource.storage.files.checkpoint import size_of
+from allsource.storage.files.site import file_system_id
 from allsource.storage.model.errors import DiskFull, OutcomeUnknown
 from tests.support.backups import Site, events_of
 from tests.support.nodes import _quiet  # noqa: F401  # a fixture
@@ -127,6 +130,39 @@ async def test_a_first_backup_resumes_when_its_volume_has_grown(site, monkeypatc
     assert (await site.backup()).resumed
 
 
+@pytest.mark.parametrize("full", [False, True])
+async def test_a_first_backup_that_did_not_fit_blocks_none_that_fits(site, monkeypatch, full):
+    own_volume(site, monkeypatch, STORED_BYTES * 3 // 4)
+    with pytest.raises(DiskFull):
+        await site.backup()
+    for number in range(EVENTS):
+        await site.client.delete(f"s-{number}")
+    site.scavenge()
+    for number in range(EVENTS // 2):
+        await site.client.append(f"t-{number}", NewEvent("T", os.urandom(EVENT_BYTES), encoding=BINARY))
+    await site.backup(full=full)
+    assert site.archive.ids(UNFINISHED) == []
+    assert await site.restored() == await events_of(site.client)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists its mounts")
+@pytest.mark.parametrize("is_configured", [True, False])
+@pytest.mark.parametrize(("free", "node"), [(1 << 30, "n1"), (2 << 30, "")], ids=["overlay", "disk"])
+def test_a_device_that_reports_the_free_space_of_a_nodes_disk_is_that_disk(
+    tmp_path, monkeypatch, is_configured, free, node
+):
+    device, falling = Path("/proc"), count(0, -4096)  # the node writes meanwhile
+
+    def usage(path):
+        return SimpleNamespace(total=1 << 40, free=(free if path == device else 1 << 30) + next(falling))
+
+    monkeypatch.setattr(shutil, "disk_usage", usage)
+    monkeypatch.setattr(resources, "_mount_table", lambda _: [("ext4", "rw", "/", tmp_path)])
+    target = Target((), "", data_dirs=(("n1", tmp_path),) if is_configured else (), reserve_bytes=1)
+    nodes = [{"id": "n1", "machine": "", "reserve_bytes": 1, "file_system_id": file_system_id(tmp_path)}]
+    assert OutputDisk.of(device / "new", target, {} if is_configured else {"nodes": nodes}).node == node
+
+
 @pytest.mark.parametrize("form", ["jsonl", "parquet"])
 async def test_an_export_leaves_a_node_its_space_and_resumes(site, monkeypatch, capsys, form):
     site.dest.mkdir()
@@ -190,7 +226,7 @@ def test_each_store_on_the_disk_keeps_its_working_space(tmp_path, monkeypatch):
 
 
 def test_a_disk_that_has_shrunk_keeps_the_reserve_of_the_nodes_start(tmp_path, monkeypatch):
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=200 << 20))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=200 << 20, free=0))
     target = Target((), "", data_dirs=(("n1", tmp_path),), reserve_bytes=AUTO)
     assert OutputDisk.of(tmp_path / "dest", target).kept_bytes > reserve_on(1 << 40, AUTO)
 
