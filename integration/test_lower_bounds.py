@@ -19,10 +19,13 @@ from tests.support.samples import ALL_VARIABLE
 pytestmark = pytest.mark.tooling
 
 ROOT = Path(__file__).resolve().parent.parent
-LOCK = ROOT / "scripts/locks/lower-bounds.lock"
 
+AUTOGENERATE = "tests/outbox/test_alembic.py::test_autogenerate_keeps_the_tables_by_default"
 SMOKE_TESTS = (
     "integration/test_any_node.py::test_append_conflict_retry_read_and_map_through_each_node",
+    "integration/test_blocking_programs.py::test_under_gevent_a_handler_is_a_greenlet_of_the_applications_thread",
+    "tests/cli/backup/test_cli_backup_s3.py::test_a_failed_or_damaged_upload_is_repeated",
+    "tests/cli/backup/test_cli_backup_s3.py::test_an_upload_over_tls_has_no_checksum_but_md5",
     "tests/cli/certs/test_certs_command.py",
     "tests/cli/test_cli_app.py",
     "tests/cli/test_cli_output.py",
@@ -31,18 +34,23 @@ SMOKE_TESTS = (
     "tests/cli/transfer/test_cli_parquet.py::test_an_interrupted_export_resumes_without_duplicates",
     "tests/cli/transfer/test_cli_parquet.py::test_every_field_is_kept",
     "tests/cli/transfer/test_cli_parquet.py::test_labels_are_a_column_of_lists",
+    "tests/client/consuming/test_table_contract.py::test_rows_are_fenced_by_the_newest_claim",
     "tests/config/test_as_saved.py",
     "tests/config/test_load.py",
     "tests/node/http/test_http_reference.py",
     "tests/node/observe/test_certificate_watch.py",
     "tests/storage/test_process_log.py",
     "tests/node/observe/test_prometheus.py",
+    "tests/outbox/test_alembic.py",
     "tests/outbox/test_django.py::test_migrate_append_and_relay",
-    "tests/outbox/test_writer.py::test_every_connection[postgres-sa-session]",
+    "tests/outbox/test_django_isolation.py::test_another_store_is_refused[pytest]",
+    "tests/outbox/test_writer.py::test_every_connection",
     "tests/pyeventsourcing/test_postgres.py",
     "tests/storage/model/test_entry.py",
     "tests/storage/postgres/test_postgres_schema.py",
     "tests/telemetry",
+    "tests/testing/test_frozen_clock.py::test_moving_the_frozen_clock_fires_timers",
+    "tests/testing/test_memory_node.py::test_the_plugin_in_a_project_of_its_own",
     "tests/typed/test_codecs.py",
     "tests/typed/test_equal_retries.py",
     "tests/typed/test_exact_snapshots.py",
@@ -51,7 +59,7 @@ SMOKE_TESTS = (
     "tests/typed/test_store.py",
     "tests/typed/test_whole_values.py",
 )
-"""Together, they use every runtime dependency."""
+"""Together, they use every runtime dependency and every integration."""
 FURTHER_TESTS = (
     "tests/cli/transfer/test_cli_parquet.py",
     "tests/config",
@@ -78,25 +86,39 @@ def lower_bounds() -> dict[str, Version]:
     }
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 15), reason="the oldest releases lack wheels for newer Pythons")
-@pytest.mark.timeout(900)  # many tests in one
-def test_the_smoke_tests_pass_with_the_oldest_dependencies(tmp_path):
-    install = ["install", "--quiet", "--no-deps", "--require-hashes", "--target", tmp_path, "-r", LOCK]
+def install(lock: str, directory: Path) -> dict[str, Version]:
+    """Install the packages of a lock file, and return their versions."""
+    pinned = ["--no-deps", "--require-hashes", "-r", ROOT / f"scripts/locks/{lock}.lock"]
     # The tests import few of the modules, and compiling all would take longer than installing them.
-    subprocess.run([sys.executable, "-m", "pip", *install, "--no-compile"], check=True)
-    installed = {
-        canonicalize_name(one.name): Version(one.version) for one in distributions(path=[str(tmp_path)])
+    options = ["--quiet", "--no-compile", "--target", directory]
+    subprocess.run([sys.executable, "-m", "pip", "install", *options, *pinned], check=True)
+    return {
+        canonicalize_name(one.name): Version(one.version) for one in distributions(path=[str(directory)])
     }
-    bounds = lower_bounds()
-    assert {name: installed.get(name) for name in bounds} == bounds, "run scripts/lock --keep"
 
-    further = FURTHER_TESTS if os.environ.get(ALL_VARIABLE) else ("-m", "not slow and not tooling")
+
+def assert_tests_pass(directory: Path, *arguments: str) -> None:
+    """Run pytest with the packages in `directory` before the installed ones."""
     ran = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *SMOKE_TESTS, *further],
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments],
         cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": str(tmp_path)},
+        env={**os.environ, "PYTHONPATH": str(directory)},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert ran.returncode == 0, ran.stdout[-5000:]
+    assert ran.returncode == 0, ran.stdout[-5000:] + ran.stderr[-2000:]
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="the oldest releases lack wheels for newer Pythons")
+@pytest.mark.timeout(900)  # many tests in one
+def test_the_smoke_tests_pass_with_the_oldest_dependencies(tmp_path):
+    installed, bounds = install("lower-bounds", tmp_path), lower_bounds()
+    assert {name: installed.get(name) for name in bounds} == bounds, "run scripts/lock --keep"
+    further = FURTHER_TESTS if os.environ.get(ALL_VARIABLE) else ("-m", "not slow and not tooling")
+    assert_tests_pass(tmp_path, *SMOKE_TESTS, *further)
+
+
+def test_an_alembic_that_iterates_over_its_entry_points_loads_the_plugin(tmp_path):
+    assert install("alembic-1.18", tmp_path) == {"alembic": Version("1.18")}
+    assert_tests_pass(tmp_path, AUTOGENERATE)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import Any
 
-import django
 from django.apps import AppConfig, apps
 from django.core import checks
 from django.db import connections, router
@@ -41,12 +40,11 @@ def _check_sqlite(**_: Any) -> list[checks.CheckMessage]:
     """SQLite fails a deferred transaction at once, without its timeout, if it writes after a read while
     another connection writes. A relay does so about once a second."""
     outbox = apps.get_registered_model("allsource", "OutboxRow")
-    upgrade = "" if django.VERSION >= (5, 1) else ", which needs Django 5.1"
     return [
         checks.Warning(
             f"Beside a relay, transactions on the SQLite database {alias!r} that read and then write"
             " can fail with 'database is locked'.",
-            hint=f'Add "transaction_mode": "IMMEDIATE" to its OPTIONS{upgrade}.',
+            hint='Add "transaction_mode": "IMMEDIATE" to its OPTIONS.',
             id="allsource.W001",
         )
         for alias in connections
