@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from functools import cached_property
+from itertools import chain
 
 from allsource.cli.backup.manifest import Manifest, Segment
 from allsource.cli.backup.restored_log import RestoredLog
@@ -121,7 +122,15 @@ class LaterChanges:
     def check_erasures(self, rebuilt_timers: Mapping[int, list[NewAppend]]) -> None:
         """Refuse if a restore that undoes the later deletions would also undo an erasure (rule 130)."""
         deletions = {log.partition: self._read_deletions(log, self._backups) for log in self._affected}
-        if erased := [stream for later in deletions.values() for stream in later.erased_streams]:
+        erased = [
+            stream
+            for partition, later in deletions.items()
+            if later.erased_streams
+            for stream in _with_data(
+                self._logs[partition], later.erased_streams, rebuilt_timers.get(partition, [])
+            )
+        ]
+        if erased:
             raise InvalidRequest(
                 f"data of {_named(erased)} was erased after that point, and the restore would make it"
                 " readable again. Pass --undelete to accept that, and repeat the erasures in the new"
@@ -215,6 +224,14 @@ class LaterChanges:
             at_us <= self._policy_log.end.timestamp_us for at_us, _ in self._policy_history
         )
         return [policies for _, policies in self._policy_history[max(0, changes_before - 1) :]]
+
+
+def _with_data(log: RestoredLog, streams: set[str], rebuilt_timers: list[NewAppend]) -> set[str]:
+    """Those of the streams that have events or pending timers at the restore point."""
+    stored = (located.part.stream for entry in log.entries() for located in entry.located_parts())
+    return streams.intersection(
+        chain(stored, ErasedTimers(log.entries(), rebuilt_timers).pending_streams())
+    )
 
 
 def _segments_with_deletions(log: RestoredLog, backups: list[Manifest]) -> list[Segment]:

@@ -105,11 +105,12 @@ async def test_the_restore_ends_before_the_newest_deletion_by_a_user(site):
     assert await versions_before_deletion(site) == [3, 4, 5, 6]
 
 
-@pytest.mark.parametrize("erased", ["event", "pending timer", "ended timer"])
+@pytest.mark.parametrize("erased", ["event", "pending timer", "ended timer", "only a timer"])
 async def test_a_restore_before_a_deletion_undoes_an_erasure_only_on_request(site, erased):
     await fill_around_backup(site)
     timer = Timer("t", timedelta(days=9), NewEvent.json("Due"), labels=["eve"] * (erased != "event"))
-    await site.client.append("eve", NewEvent.json("T", 1), labels=["eve"] * (erased == "event"))
+    if erased != "only a timer":
+        await site.client.append("eve", NewEvent.json("T", 1), labels=["eve"] * (erased == "event"))
     await site.client.append("eve", [], timers=[timer])
     await site.client.append("order-1", [], timers=[timer._replace(labels=())])
     await site.client.delete("order-1")
@@ -125,6 +126,16 @@ async def test_a_restore_before_a_deletion_undoes_an_erasure_only_on_request(sit
     status, said = site.restore("--before-deletion", "order-1")
     assert (status, "'eve'" in said) == (2, True)
     assert site.restore("--before-deletion", "order-1", "--undelete")[0] == 0
+
+
+async def test_an_erasure_from_a_stream_that_is_not_restored_needs_no_consent(site):
+    await delete_by_mistake(site)
+    timer = Timer("t", timedelta(days=9), NewEvent.json("Due"))
+    await site.client.append("newcomer", NewEvent.json("T", 1), timers=[timer])
+    await site.client.erase("newcomer")
+    await site.backup()
+    restored = await site.restored("--before-deletion", "order-1")
+    assert {event[2] for event in restored} & {"order-1", "newcomer"} == {"order-1"}
 
 
 async def test_a_truncation_is_undone_if_its_first_backup_follows_the_window(site):
