@@ -9,13 +9,13 @@ import time
 from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from allsource.cli.output import keep_output_private
 from allsource.client import tls_context
 from allsource.cluster.protocol.user_proof import read_access_token
 from allsource.config.admin_key import SIGNATURE_HEADER, rejects_secret, signature
+from allsource.config.listening import local_http_address
 from allsource.config.schema import Settings
-from allsource.config.sign_in import LIFETIME_S, SHORT_LIFETIME_S, sign_in_token
-from allsource.config.values import file_of
+from allsource.config.sign_in import LIFETIME_S, sign_in_token
+from allsource.config.values import file_of, written_address
 
 # The commands for events and groups use only the native port, and aiohttp is slow to import.
 if TYPE_CHECKING:
@@ -127,14 +127,24 @@ async def ask_together(
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def sign_in_link(url: str, client_secret: str, token: str = "") -> str:
-    """The link to print that signs in to the console at `url`, by default for a day. If others may read the
-    output, it has a short token instead. A browser sends no fragment, so no proxy logs it."""
-    now_s = int(time.time())
-    if not keep_output_private():
-        token = sign_in_token(client_secret, now_s + SHORT_LIFETIME_S, is_short=True)
-    token = token or sign_in_token(client_secret, now_s + LIFETIME_S)
-    return f"{url.removesuffix('/')}/ui/#token={token}"
+def console_link(url: str, token: str = "") -> str:
+    """The link to the console at `url`, which signs in with `token`. A browser sends no fragment, so no
+    proxy logs it."""
+    return f"{url.removesuffix('/')}/ui/{f'#token={token}' if token else ''}"
+
+
+def operator_token(settings: Settings) -> str:
+    """The token of a link with every role. Empty if none is needed, or people have their own tokens."""
+    if settings.allows_anonymous or settings.auth.users_file:
+        return ""
+    return sign_in_token(settings.secret, int(time.time()) + LIFETIME_S)
+
+
+def local_url(settings: Settings, node_id: str) -> str:
+    """The URL of a node's HTTP API on the node's own machine."""
+    return (
+        f"{settings.http_scheme}://{written_address(*local_http_address(settings, settings.node(node_id)))}"
+    )
 
 
 def web_of(settings: Settings) -> Web:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 import time
 
 import pytest
@@ -107,7 +106,8 @@ def test_a_machine_returns_under_a_new_address(tmp_path):
         workstation = network.boot_workstation()
         machines = {name: network.boot(name) for name in NAMES}
         (export,) = re.findall(r"export ALLSOURCE_SECRET=.*", workstation.run(init))
-        workstation.environment.update([shlex.split(export)[1].split("=", 1)])
+        token = workstation.run(f"{export} && printenv ALLSOURCE_SECRET")
+        workstation.environment["ALLSOURCE_SECRET"] = token.strip()
         workstation.run(copy)
         assert [path.name for path in machines["db2"].home.rglob("*.key")] == ["n2.key"]
 

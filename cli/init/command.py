@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 
 from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
-from allsource.cli.init.files import CERTIFICATE_DAYS, authority_directory, create
+from allsource.cli.init.files import CERTIFICATE_DAYS, authority_directory, create, token_file
 from allsource.cli.init.plan import (
     DEFAULT_NAME,
     DEFAULT_NODES,
@@ -30,7 +30,7 @@ from allsource.cli.init.plan import (
     reserved,
 )
 from allsource.cli.options import NewPath
-from allsource.cli.output import our_command, say, to_type
+from allsource.cli.output import may_show_credential, our_command, say, to_type
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.config.schema import NODES_MAX
 from allsource.config.values import AUTO, Name, written_address
@@ -96,7 +96,7 @@ def init(
 
     Writes allsource.yaml with new secrets to DIR, by default the current directory, and prints the next
     steps. With --hosts it also creates the CAs, a certificate for each node, and a first user, whose access
-    token is shown only once.
+    token is shown only once. Outside a terminal, the token goes to a private file instead.
 
     The command never replaces a file. It adds the secrets and the data directory to DIR/.gitignore.
     """
@@ -114,21 +114,25 @@ def init(
         plan = hosts_plan(hosts, name, user or _DEFAULT_USER, processes)
     else:
         plan = local_plan(machines, name, processes)
-    token = create(plan, directory)
-    for line in next_steps(plan, directory, token, our_command(directory.resolve())):
+    stores_token = bool(plan.user) and not may_show_credential()
+    token = create(plan, directory, stores_token=stores_token)
+    for line in next_steps(
+        plan, directory, "" if stores_token else token, our_command(directory.resolve())
+    ):
         say(line)
     return 0
 
 
 def next_steps(plan: Plan, directory: Path, token: str, command: str) -> Iterator[str]:
-    """The lines to print. `command` runs `allsource` on this machine."""
+    """The lines to print. `command` runs `allsource` on this machine. Without a `token`, the first user's
+    is in its file."""
     processes = plan.nodes[0].processes
     nodes = pluralize(len(plan.nodes) * max(1, processes), "node")
     if processes == AUTO:
         nodes = f"one node for each core, and at least {len(plan.nodes)},"
     where = "this machine" if plan.is_local else ", ".join(node.host for node in plan.nodes)
     yield f"Created {directory / LOCAL_CONFIG}: {nodes} on {where}."
-    if token:
+    if plan.user:
         yield f"Created certificates for {CERTIFICATE_DAYS} days, and the user {plan.user} with all roles."
     if not directory.samefile("."):
         yield from ("", "Run the commands below in that directory:")
@@ -164,6 +168,10 @@ def _first_append(plan: Plan, token: str, command: str) -> Iterator[str]:
     if token:
         yield from ("", f"This is the access token of {plan.user}. Save it now; it is shown only once:")
         yield f"  export {SECRET_VARIABLE}={shlex.quote(token)}"
+    elif plan.user:
+        yield from ("", f"This file has the access token of {plan.user}. Save it, and delete the file:")
+        yield f'  export {SECRET_VARIABLE}="$(cat {shlex.quote(token_file(plan))})"'
+    if plan.user:
         curl += f' --cacert {TLS_FILES["peer_ca"]} -H "authorization: Bearer ${SECRET_VARIABLE}"'
         scheme = "https"
     else:

@@ -27,13 +27,15 @@ CERTIFICATE_DAYS = 365
 _GITIGNORE = ".gitignore"
 
 
-def create(plan: Plan, directory: Path) -> str:
+def create(plan: Plan, directory: Path, *, stores_token: bool = False) -> str:
     """Write the cluster's files, and return the first user's access token, or "" if it has no users.
+    `stores_token` writes the token to `token_file` too.
 
     Raises `UsageError` if one of the files exists, and `OSError`.
     """
     config = directory / LOCAL_CONFIG
     paths = [config, *(directory / name for name in _security_files(plan))]
+    paths += [directory / token_file(plan)] if stores_token else []
     _require_absent(paths, directory / data_directory(plan))
     new_directories = {parent for path in paths for parent in path.parents if not os.path.lexists(parent)}
     created: list[Path] = []
@@ -43,6 +45,8 @@ def create(plan: Plan, directory: Path) -> str:
         created = paths
         put(NewFile(config, config_text(plan).encode(), FILE_MODE))
         token = _secure(plan, config) if plan.user else ""
+        if stores_token:
+            put(NewFile(directory / token_file(plan), f"{token}\n".encode(), FILE_MODE))
         _ignore_in_git(plan, directory / _GITIGNORE)
     except BaseException:
         for path in created:
@@ -90,6 +94,11 @@ def data_directory(plan: Plan) -> str:
 def authority_directory(plan: Plan) -> str:
     """Where `allsource certs` looks for the CA keys, relative to the config file."""
     return f"authority/{plan.name}"
+
+
+def token_file(plan: Plan) -> str:
+    """Where the first user's token is if it cannot be shown, relative to the config file."""
+    return f"{authority_directory(plan)}/first-user.token"
 
 
 def _security_files(plan: Plan) -> list[str]:

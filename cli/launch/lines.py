@@ -12,13 +12,13 @@ from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
 from allsource.cli.control.status import merge_statuses
 from allsource.cli.init.command import EXAMPLE_APPEND, EXAMPLE_BODY
 from allsource.cli.launch.supervisor import Child
-from allsource.cli.output import echo_json, note, our_command, say
+from allsource.cli.output import echo_json, may_show_credential, note, our_command, say
 from allsource.cli.targets import SECRET_VARIABLE
-from allsource.cli.web import sign_in_link
+from allsource.cli.web import console_link, local_url, operator_token
 from allsource.config.durability import guarantee_of
-from allsource.config.listening import exposure_of, local_http_address, transition_of
+from allsource.config.listening import exposure_of, transition_of
 from allsource.config.schema import Settings
-from allsource.config.values import file_of, written_address
+from allsource.config.values import file_of
 from allsource.node.replica.exit import NOT_AGAIN
 from allsource.storage.model.printable import pluralize
 
@@ -67,21 +67,18 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
         warnings.append(f"INSECURE: {is_open}")
     if transition := transition_of(settings):
         warnings.append(f"TRANSITIONAL: {transition}")
-    nodes = [settings.node(node_id) for node_id in ready]
-    urls = [
-        f"{settings.http_scheme}://{written_address(*local_http_address(settings, node))}" for node in nodes
-    ]
+    urls = [local_url(settings, node_id) for node_id in ready]
+    file = f" {shlex.quote(str(config))}" if _config_option(config) else ""
     curl = "curl"
     if settings.tls.is_dialled:
         curl += f" --cacert {shlex.quote(str(file_of(settings.tls.peer_ca, settings.nodes[0].id)))}"
     if settings.auth.users_file:
         curl += f' -H "authorization: Bearer ${SECRET_VARIABLE}"'
     elif not settings.allows_anonymous:
-        file = f" {shlex.quote(str(config))}" if _config_option(config) else ""
         curl += f' -H "authorization: Bearer $({our_command()} config client-secret{file})"'
     return [
         f"cluster {settings.cluster_name!r} is ready after {seconds:.1f} s:"
-        f" {pluralize(len(nodes), 'node')}, {pluralize(settings.partitions, 'partition')}."
+        f" {pluralize(len(ready), 'node')}, {pluralize(settings.partitions, 'partition')}."
         " Any node answers; try:",
         f"  {curl} {urls[0]}/v1/streams/hello/events -H content-type:application/json -d '{EXAMPLE_BODY}'",
         f"  {curl} {urls[len(urls) // 2]}/v1/streams/hello/events",
@@ -89,16 +86,17 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
         f"  {our_command()} {EXAMPLE_APPEND}{_config_option(config)}",
         f"  {our_command()} read hello{_config_option(config)}",
         f"  {our_command()} status{_config_option(config)}",
-        *([f"web console: {_console_link(settings, urls[0])}"] if settings.http.console else []),
+        *([_console_line(settings, urls[0], file)] if settings.http.console else []),
         *warnings,
     ]
 
 
-def _console_link(settings: Settings, url: str) -> str:
-    """The link signs in as an operator, unless that is unnecessary, or people have their own tokens."""
-    if settings.allows_anonymous or settings.auth.users_file:
-        return f"{url}/ui/"
-    return sign_in_link(url, settings.secret)
+def _console_line(settings: Settings, url: str, file: str) -> str:
+    token = operator_token(settings)
+    if not token or may_show_credential():
+        return f"web console: {console_link(url, token)}"
+    command = f"{our_command()} config console-link{file}"
+    return f"web console: {console_link(url)} (`{command}` prints a link that signs in)"
 
 
 def unlaunched(children: Sequence[Child], config: Path) -> str:

@@ -50,7 +50,8 @@ def serve(
     """Serve the HTTP API and the console of a database.
 
     It also serves health probes and metrics, fires timers and runs retention. SIGTERM or Ctrl-C shuts it
-    down gracefully. Without users or a client secret, it prints a link with a token for this run.
+    down gracefully. Without users or a client secret, it prints a link with a token for this run, or
+    outside a terminal the name of a private file with that link.
     """
     require_posix("`allsource serve`")
     if not (url := database_of(nodes_in_environment() if node is None else (node,))):

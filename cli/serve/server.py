@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 import gc
 import resource
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
+from tempfile import NamedTemporaryFile
 
 from aiohttp import web
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cli.output import keep_output_private, say
+from allsource.cli.output import may_show_credential, say
 from allsource.cli.serve.service import DatabaseService
 from allsource.cli.serve.status import SERVER_METRICS, ServerStatus
-from allsource.cli.web import sign_in_link
+from allsource.cli.web import console_link
 from allsource.cluster.budgets.descriptors import caps_for
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.protocol.certificate_names import CertificateSubject
@@ -164,11 +165,11 @@ def run_server(
     warnings: Sequence[str],
     token: str,
 ) -> None:
-    """Serve until a stop signal. `warnings` are logged first. A `token` is printed, and not logged."""
+    """Serve until a stop signal. `warnings` are logged first. A `token` is shown to the user alone."""
 
     async def run(log: FilteringBoundLogger) -> None:
         server = Server(url, settings, host, port, log, read_only=read_only)
-        async with server.running():
+        async with server.running(), AsyncExitStack() as files:
             signals = Signals(asyncio.get_running_loop())
             if server.users is not None or settings.tls.is_on:  # changed certificates need no signal
                 signals.on_hangup(server.users.reload_now if server.users else lambda: None)
@@ -177,10 +178,9 @@ def run_server(
             )
             log.info("serving", url=address, database=server.service.description, read_only=read_only)
             if token and settings.http.console:
-                say(f"web console: {sign_in_link(address, settings.client_secret, token)}")
+                files.enter_context(_handed_over("web console", console_link(address, token)))
             elif token:
-                keep_output_private()
-                say(f"token: {token}")
+                files.enter_context(_handed_over("token", token))
             tune_memory()
             gc.set_threshold(*_GC_THRESHOLDS)
             notify_ready()
@@ -192,3 +192,16 @@ def run_server(
         for sentence in warnings:
             log.warning(sentence)
         runner.run(run(log))
+
+
+@contextmanager
+def _handed_over(name: str, credential: str) -> Iterator[None]:
+    """Show a credential in a terminal. Otherwise keep it in a private file during the block."""
+    if may_show_credential():
+        say(f"{name}: {credential}")
+        yield
+        return
+    with NamedTemporaryFile("w", prefix="allsource-serve-", delete_on_close=False) as file:
+        print(credential, file=file, flush=True)
+        say(f"{name}: in the private file {file.name}")
+        yield

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
-from allsource.cli.launch.lines import welcome
+from allsource.cli import app
 from allsource.config.sign_in import is_sign_in_token
 from integration.console.events import append, expect_numbers, open_view, run
 from integration.console.nodes import USERS_FILE, Nodes, running
@@ -46,14 +46,13 @@ def test_a_token_stays_in_the_tab_until_the_user_signs_out(
     assert page.evaluate("sessionStorage.length") == 0
 
 
-def test_the_link_of_launch_signs_in(
-    page: Page, tmp_path: Path, allowed_errors: list[str], monkeypatch: pytest.MonkeyPatch
+def test_a_printed_link_signs_in(
+    page: Page, tmp_path: Path, allowed_errors: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("allsource.cli.web.keep_output_private", lambda: False)  # as in a pipe
     allowed_errors.append(r"status of 401 .*/v1/me$")
     with running(tmp_path, 1, insecure=False) as nodes:
-        lines = welcome(nodes.process.settings, nodes.process.config, 1.0, ["n1"])
-        (link,) = (line.split()[-1] for line in lines if "/ui/" in line)
+        assert app.run(["config", "console-link", str(nodes.process.config)]) == 0
+        link = capsys.readouterr().out.strip()
         for _ in ("in a new tab", "pasted over the form"):
             page.goto(link)
             expect(page.get_by_role("link", name="Operations")).to_be_visible()

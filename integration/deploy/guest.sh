@@ -23,7 +23,8 @@ has_logged() { journalctl --quiet --unit=allsource --grep="$1"; }
 : "A node runs by hand, as in deploy.md."
 mkdir /root/allsource
 cd /root/allsource
-token=$(allsource init --hosts db1.example.com | sed -n 's/.*export ALLSOURCE_SECRET=\([^ ]*\).*/\1/p')
+allsource init --hosts db1.example.com >/dev/null
+token=$(cat authority/*/first-user.token)
 allsource node &
 eventually request /health/ready
 request /v1/streams/hello/events --json '{"events": [{"type": "Greeted", "data": 1}], "expected_version": "any"}'

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
-from typing import Annotated, Any, Literal, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, TypedDict
 
 import msgspec
 from aiohttp import web
@@ -64,9 +64,6 @@ class Me(TypedDict):
         bool, Meta(description="Whether the caller may read everything, including the system streams.")
     ]
     grants: list[GrantFacts]
-    token: NotRequired[
-        Annotated[str, Meta(description="Replaces the short-lived token of a console link.")]
-    ]
 
 
 @dataclass
@@ -83,12 +80,9 @@ class NodeRoutes:
     async def me(self, request: web.Request) -> web.Response:
         """Read the caller's name and grants."""
         mode: AuthMode = "off"
-        token = ""
         if self.callers is not None:
             mode = "optional" if self.callers.allows_anonymous else "required"
-            token = self.callers.lasting_token(request)
-        me = _describe(caller_of(request), mode)
-        return respond(request, {**me, "token": token} if token else me)
+        return respond(request, _describe(caller_of(request), mode))
 
     @Operation(
         "GET /health/live",

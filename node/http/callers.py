@@ -27,7 +27,7 @@ from aiohttp import web
 from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of, read_access_token
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
-from allsource.config.sign_in import is_sign_in_token, lasting_token
+from allsource.config.sign_in import is_sign_in_token
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.grants import Grant
@@ -225,12 +225,6 @@ class Callers:
         if self.users and self.users.is_certified(certified) and (user := self.users.named(certified)):
             return Caller(user, CERTIFICATE, self.users)
         return None
-
-    def lasting_token(self, request: web.Request) -> str:
-        """The token that replaces a request's short one (`config.sign_in`); empty if it has none."""
-        text = _bearer_in(request) if "Authorization" in request.headers else ""
-        secrets = {*self._client_secrets, *self._secrets}
-        return "".join(lasting_token(text, secret, time.time()) for secret in secrets)
 
     def _is_client_secret(self, text: str) -> bool:
         given = text.encode(errors="replace")

@@ -145,7 +145,8 @@ def test_hosts_are_advertised_and_certified_while_nodes_listen_everywhere(given,
     assert run(["certs", "node", "n1"]) == run(["certs", "check"]) == run(["users", "check"]) == 0
 
 
-def test_the_token_is_printed_once_and_stored_nowhere(capsys):
+def test_the_token_is_printed_once_and_stored_nowhere(capsys, monkeypatch):
+    monkeypatch.setattr("allsource.cli.init.command.may_show_credential", lambda: True)
     assert run(["init", *HOSTS, "--user", "ada"]) == 0
     said = capsys.readouterr().out
     (text,) = re.findall(r"export ALLSOURCE_SECRET=(\S+)", said)
@@ -153,6 +154,16 @@ def test_the_token_is_printed_once_and_stored_nowhere(capsys):
     assert not any(text.encode() in content for content in tree().values() if content)
     (user,) = UsersFiles(LOCAL_CONFIG, "", (Path("users.yaml"),)).read().users
     assert (user.name, user.tokens) == ("ada", (read_access_token(text).digest,))
+
+
+def test_outside_a_terminal_the_token_goes_to_a_private_file(capsys):
+    assert run(["init", *HOSTS]) == 0
+    said = "".join(capsys.readouterr())
+    (file,) = map(Path, re.findall(r'export ALLSOURCE_SECRET="\$\(cat (\S+)\)"', said))
+    token = file.read_text().strip()
+    assert (token in said, file.stat().st_mode & 0o777) == (False, 0o600)
+    (user,) = UsersFiles(LOCAL_CONFIG, "", (Path("users.yaml"),)).read().users
+    assert user.tokens == (read_access_token(token).digest,)
 
 
 @pytest.mark.process

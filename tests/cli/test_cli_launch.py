@@ -387,26 +387,25 @@ def test_suggested_requests_include_a_token_when_there_are_users() -> None:
         assert sum("authorization: Bearer" in line for line in welcome(one, CONFIG, 1.0, IDS)) == expected
 
 
-def test_the_console_link_signs_in_and_only_its_owner_can_read_it(
+def test_the_console_link_signs_in_only_in_a_terminal(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    settings, output = replace(load_settings(CONFIG), auth=AuthSettings()), tmp_path / "launch.log"
-    with output.open("w") as file:
-        output.chmod(0o644)
-        monkeypatch.setattr(sys, "stdout", file)
-        text = "\n".join(welcome(settings, CONFIG, 1.0, IDS))
-    assert is_sign_in_token(text.partition("/ui/#token=")[2], settings.secret, time.time())
-    assert settings.secret not in text
-    assert output.stat().st_mode & 0o777 == 0o600
+    settings = replace(load_settings(CONFIG), auth=AuthSettings())
 
+    def signs_in(output: Path | int) -> bool:
+        with open(output, "w") as file, monkeypatch.context() as patch:
+            patch.setattr(sys, "stdout", file)
+            text = "\n".join(welcome(settings, CONFIG, 1.0, IDS))
+        assert settings.secret not in text
+        if "token=" not in text:
+            assert f"config console-link {CONFIG}" in text
+            return False
+        return is_sign_in_token(text.partition("/ui/#token=")[2], settings.secret, time.time())
 
-def test_the_console_link_in_a_pipe_expires_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    settings, (reading, writing) = replace(load_settings(CONFIG), auth=AuthSettings()), os.pipe()
-    with open(reading), open(writing, "w") as pipe:
-        monkeypatch.setattr(sys, "stdout", pipe)
-        token = "\n".join(welcome(settings, CONFIG, 1.0, IDS)).partition("/ui/#token=")[2]
-    assert is_sign_in_token(token, settings.secret, time.time())
-    assert not is_sign_in_token(token, settings.secret, time.time() + 3600)
+    for (reading, writing), is_terminal in ((os.pipe(), False), (os.openpty(), True)):
+        with open(reading):
+            assert signs_in(writing) == is_terminal
+    assert not signs_in(tmp_path / "launch.log")
 
 
 def test_suggested_commands_can_be_typed_as_shown(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -79,16 +79,17 @@ def test_without_a_file_only_the_holder_of_the_printed_link_is_served(own_url):
     command = [*ALLSOURCE, "serve", "--node", own_url, "--port", "0", "--create"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as server:
         try:
-            url, token = re.search(r"(http://\S+)/ui/#token=(\S+)", server.stdout.readline()).groups()
+            file = Path(re.search(r"private file (.+)", server.stdout.readline())[1])
+            assert file.stat().st_mode & 0o777 == 0o600
+            url, token = re.search(r"(http://\S+)/ui/#token=(\S+)", file.read_text()).groups()
             with httpx.Client(base_url=url, timeout=DEADLINE_S, trust_env=False) as http:
                 assert http.get("/v1/streams").status_code == 401
                 assert http.get("/v1/streams", headers={"Authorization": f"Bearer {token}"}).is_success
-                me = http.get("/v1/me", headers={"Authorization": f"Bearer {token}"}).json()
-                assert me["token"], "a pipe gets a short token"
         finally:
             server.terminate()
-            _, log = server.communicate()
+            log = "".join(server.communicate())
     assert token not in log
+    assert not file.exists()
 
 
 @pytest.mark.parametrize(

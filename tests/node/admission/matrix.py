@@ -500,7 +500,7 @@ WITH_FILES_ALONE = frozenset(
         *("outbox", "worker", "rebuild"),  # they use only a database, or the application's own client
         *("launch", "node", "drill", "bench"),  # they run nodes, with the secrets from the config file
         *("config check", "config secret", "config client-secret", "verify", "restore", "unsafe-recover"),
-        *("serve", "config alerts", "config dashboard"),
+        *("serve", "config console-link", "config alerts", "config dashboard"),
         *("init", "compile", "backup list", "backup verify", "backup prune"),
         *("certs init", "certs node", "certs client"),
         *("certs new-authority", "certs drop-authority", "certs check"),

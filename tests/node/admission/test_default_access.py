@@ -120,15 +120,10 @@ async def test_a_retry_is_recognized_after_the_node_has_begun_to_require_the_sec
             assert (await http.post(EVENTS, json=APPEND, headers=headers)).json()["last_version"] == 1
 
 
-async def test_only_a_valid_short_token_is_exchanged(servers: Servers, tmp_path: Path) -> None:
-    now = int(time.time())
-    short, expired = (sign_in_token(SECRET, until, is_short=True) for until in (now + 600, now - 1))
+async def test_a_sign_in_token_yields_no_other(servers: Servers, tmp_path: Path) -> None:
+    token = sign_in_token(SECRET, int(time.time()) + 600)
     async with running(servers, tmp_path) as http:
-        lasting = (await http.get("/v1/me", headers=bearer(short))).json()["token"]
-        assert is_sign_in_token(lasting, SECRET, now + 3600)
-        assert "token" not in (await http.get("/v1/me", headers=bearer(lasting))).json()
-        for wrong in (expired, f"short-{lasting}"):
-            assert (await http.get("/v1/me", headers=bearer(wrong))).status_code == 401
+        assert "sign-in" not in (await http.get("/v1/me", headers=bearer(token))).raise_for_status().text
 
 
 def test_a_sign_in_token_cannot_be_extended() -> None:

@@ -141,9 +141,7 @@ async function begin(token) {
   authenticate(token, () => {});
   const found = await get("/v1/me", null, { timeoutMs: STATUS_TIMEOUT_MS });
   await fetchStatus();
-  token = found.token ?? token; // a link's token may expire soon
   identity = found;
-  delete identity.token;
   if (token) sessionStorage.setItem(TOKEN_KEY, token);
   authenticate(token, checkIdentity);
   polling.abort();
