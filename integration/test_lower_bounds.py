@@ -20,7 +20,10 @@ pytestmark = pytest.mark.tooling
 
 ROOT = Path(__file__).resolve().parent.parent
 
-AUTOGENERATE = "tests/outbox/test_alembic.py::test_autogenerate_keeps_the_tables_by_default"
+PLUGIN_TESTS = (
+    "tests/outbox/test_alembic.py::test_autogenerate_keeps_the_tables_by_default",
+    "tests/testing/test_memory_node.py::test_the_plugin_in_a_project_of_its_own",
+)
 SMOKE_TESTS = (
     "integration/test_any_node.py::test_append_conflict_retry_read_and_map_through_each_node",
     "integration/test_blocking_programs.py::test_under_gevent_a_handler_is_a_greenlet_of_the_applications_thread",
@@ -50,7 +53,6 @@ SMOKE_TESTS = (
     "tests/storage/postgres/test_postgres_schema.py",
     "tests/telemetry",
     "tests/testing/test_frozen_clock.py::test_moving_the_frozen_clock_fires_timers",
-    "tests/testing/test_memory_node.py::test_the_plugin_in_a_project_of_its_own",
     "tests/typed/test_codecs.py",
     "tests/typed/test_equal_retries.py",
     "tests/typed/test_exact_snapshots.py",
@@ -119,6 +121,7 @@ def test_the_smoke_tests_pass_with_the_oldest_dependencies(tmp_path):
     assert_tests_pass(tmp_path, *SMOKE_TESTS, *further)
 
 
-def test_an_alembic_that_iterates_over_its_entry_points_loads_the_plugin(tmp_path):
-    assert install("alembic-1.18", tmp_path) == {"alembic": Version("1.18")}
-    assert_tests_pass(tmp_path, AUTOGENERATE)
+@pytest.mark.timeout(900)  # many tests in one
+def test_old_releases_of_alembic_and_pytest_load_the_plugins(tmp_path):
+    assert install("plugin-hosts", tmp_path).keys() == {"alembic", "pytest"}
+    assert_tests_pass(tmp_path, *PLUGIN_TESTS)
