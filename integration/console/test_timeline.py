@@ -5,6 +5,8 @@ from itertools import pairwise
 
 from playwright.sync_api import expect
 
+from integration.harness import wait_for
+
 DOWN_BUT_RUNNING = {
     "full": {"state": "down", "full": True},
     "outage": {"state": "down", "fault": "database outage"},
@@ -104,6 +106,70 @@ def test_the_loss_of_the_pages_own_node_is_shown_and_outlives_its_restart(page, 
 
     page.reload()  # n1 itself knows nothing of its loss
     expect(incidents(page, f"n1 went down. {len(led)} partitions").first).to_be_visible()
+
+
+def set_hidden(page, is_hidden):
+    """As when the user switches tabs. A headless browser shows all its tabs at once."""
+    script = """(value) => {
+      Object.defineProperty(document, "hidden", { value, configurable: true });
+      if (!value) document.dispatchEvent(new Event("visibilitychange"));
+    }"""
+    page.evaluate(script, is_hidden)
+
+
+def freeze_past_a_failover(cluster, node, witness):
+    """Freeze a node until its partitions have long had other leaders, and thaw it. Returns those
+    partitions, and a time at which they all accepted writes."""
+    led = [partition for partition, leader in enumerate(leaders(cluster, node)) if leader == node]
+
+    async def silence_s():
+        status = await cluster.process.status(witness)
+        has_failed_over = not {None, node} & {*status.owners()}
+        return has_failed_over and next(each.silent_s for each in status.nodes if each.id == node)
+
+    def wait_until_silent_for(seconds):
+        async def is_silent():
+            return await silence_s() >= seconds
+
+        cluster.run(wait_for(cluster.process, is_silent, f"other leaders than {node}"))
+
+    cluster.pause(node)
+    wait_until_silent_for(1)
+    wait_until_silent_for(cluster.run(silence_s()) + 2)
+    writable_ms = cluster.call("GET", "/v1/cluster/activity", node=witness)[1]["now_ms"]
+    cluster.restore()
+    return led, writable_ms
+
+
+def outages_at(page, time_ms):
+    """The rows of the times without writes that the open page shows at a time."""
+    page.evaluate("(hash) => { location.hash = hash }", f"/timeline?from={time_ms}&to={time_ms + 10}")
+    expect(page.get_by_role("link", name="Back to live")).to_be_visible()
+    return page.get_by_role("region", name="Leader changes").get_by_role("row")
+
+
+def test_a_node_that_froze_behind_a_hidden_tab_caused_one_failover(page, cluster, allowed_errors):
+    allowed_errors += ["net::ERR_", "status of 503"]
+    page.goto(cluster.url("/timeline?range=60", "n2"))
+    expect(page.get_by_text("reported by n2")).to_be_visible()
+    returns = incidents(page, "n2 was back").count()
+    set_hidden(page, True)
+    led, writable_ms = freeze_past_a_failover(cluster, "n2", witness="n3")
+    set_hidden(page, False)
+
+    expect(incidents(page, "n2 was back").nth(returns)).to_be_visible()
+    expect(page.get_by_text("reported by n2")).to_be_visible()
+    expect(incidents(page, "n2 went down").first).to_contain_text(f"{len(led)} partitions had new leaders")
+    assert outages_at(page, writable_ms).count() == 0
+
+    # Behind a proxy, the page has only this node's account.
+    page.route(
+        lambda url: "/activity" in url and not url.startswith(cluster.process.url("n2", "/")),
+        lambda route: route.abort(),
+    )
+    page.reload()
+    expect(incidents(page, "n2 went down").first).to_contain_text("unknown")
+    assert outages_at(page, writable_ms).count() == 0
 
 
 def test_a_user_with_narrow_grants_sees_how_to_try_a_failover(page, secured, sign_in):

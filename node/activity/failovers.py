@@ -5,6 +5,9 @@ A failure is noticed later than it happens: a paused leader is replaced only aft
 a time without writes is dated back to when the old leader was last known to work, with a majority of its
 replicas. It ends when this node learns of the next leader.
 
+This node sees nothing during a pause of its own, which it records as its state `down`. Its peers have
+probably elected other leaders long before it resumes, so no time without writes is dated back into a pause.
+
 A change may be dated earlier than changes that were recorded before it, so readers follow the order of
 recording, not the time. Each change keeps the value that it replaced. The state before any change is found
 by undoing the later ones, and so stays right when old changes are dropped.
@@ -141,8 +144,8 @@ class FailoverWatch:
         self._heard_at: dict[str, int] = {}
         self._lost_at: dict[str, int] = {}
         """When a connection with each peer first broke after its last heartbeat."""
-        self._pause: tuple[int, int] | None = None
-        """The start and the end of this node's latest pause."""
+        self._resumed_at = now
+        """The end of this node's latest pause."""
         self._unheard: set[int] = set()
         """The partitions without a leader that this node hears itself."""
 
@@ -171,7 +174,7 @@ class FailoverWatch:
         if (
             now - self._looked_at > self._suspicion_us
         ):  # long enough for the peers to declare this node down
-            self._pause = self._looked_at, now
+            self._resumed_at = now
             timeline.set_state(self._detector.self_id, DOWN, self._looked_at)
         self._looked_at, self._detector_version = now, self._detector.version
         removed = self._look_at_nodes(now, fault_of)
@@ -217,7 +220,7 @@ class FailoverWatch:
             return
         if before is not None:
             stopped_at = self._served_until(partition, before, now) if was_heard else now
-            timeline.set_leader(partition, None, term_before, stopped_at)
+            timeline.set_leader(partition, None, term_before, max(stopped_at, self._resumed_at))
         if leader is not None:
             never_stopped = partition in self._unheard and term == term_before
             timeline.set_leader(partition, leader, term, self._started_at if never_stopped else now)
@@ -243,7 +246,6 @@ class FailoverWatch:
         """When a node was last known to work: now, or when its connection broke, if no heartbeat was
         overdue by then. Otherwise at its last heartbeat."""
         if node == self._detector.self_id:
-            pause = self._pause
-            return pause[0] if pause is not None and now - pause[1] < self._suspicion_us else now
+            return now
         heard_at, until = self._heard_at.get(node, self._started_at), self._lost_at.get(node, now)
         return until if until - heard_at <= self._overdue_us else heard_at

@@ -123,13 +123,13 @@ def test_a_leader_without_a_majority_stopped_when_it_lost_the_majority() -> None
     assert view.leaders() == [(2050, None)]
 
 
-def test_this_node_reports_its_own_pause() -> None:
+def test_this_node_reports_its_own_pause_and_not_as_a_time_without_writes() -> None:
     view = View(leader="a")
     view.ms = 4090
     view.run_until(4100, "bc")
     view.elect("b", 2)
     assert view.states("a") == [(1000, "down"), (4100, "up")]
-    assert view.leaders() == [(1000, None), (4100, "b")]
+    assert view.leaders() == [(4100, None), (4100, "b")]
 
 
 def test_a_peer_that_has_not_noticed_a_failure_does_not_end_the_outage() -> None:

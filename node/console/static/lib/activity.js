@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { h } from "./dom.js";
-import { merged } from "./history.js";
+import { merged, unseenMs } from "./history.js";
 import { poll } from "./poll.js";
 import { href } from "./router.js";
 import { cluster, me } from "./session.js";
@@ -26,12 +26,10 @@ export function followHistory(callback, ms, signal) {
   const refresh = async () => {
     let failure = null;
     try {
-      const response = await get(PATH, { after: current()?.cursor }, { signal, timeoutMs: TIMEOUT_MS });
-      const hasGap = !current() || response.since_ms > history.now;
-      const missed = hasGap && (await fromPeer(response, signal));
-      const before = missed ? merged(current(), missed) : current();
+      const own = await get(PATH, { after: current()?.cursor }, { signal, timeoutMs: TIMEOUT_MS });
+      const response = await bestAccount(own, signal);
       signal.throwIfAborted();
-      if (before || response.complete) history = merged(before, response);
+      if (current() || response.complete) history = merged(history, response);
     } catch (error) {
       if (error.name !== "ApiError") throw error;
       failure = error;
@@ -48,24 +46,18 @@ function current() {
   return history;
 }
 
-/** A node that is new, or was restarted or paused, does not know what happened meanwhile. A peer may. */
-async function fromPeer(response, signal) {
+/** A node that is new, or was restarted or paused, does not know what happened meanwhile. A peer's response may be better. */
+async function bestAccount(response, signal) {
   const { nodes, map_version: version } = cluster();
   const isFirstRunOfFounder = version <= 1 && nodes.some((node) => node.id === response.node && node.incarnation === 1);
-  const isWhole = isFirstRunOfFounder || response.now_ms - response.since_ms >= FULL_HISTORY_MS;
-  if (isWhole && !wasPaused(response)) return null;
+  const from = current()?.now ?? (isFirstRunOfFounder ? response.since_ms : response.now_ms - FULL_HISTORY_MS);
+  if (!unseenMs(response, from)) return response;
   const peers = nodes
     .filter((node) => node.id !== response.node && node.state === "up")
     .sort((a, b) => a.incarnation - b.incarnation)
     .slice(0, PEERS_ASKED);
   const answers = await Promise.allSettled(peers.map(({ id }) => get(PATH, null, { signal, node: id, timeoutMs: TIMEOUT_MS })));
-  const [best] = [response, ...answers.flatMap(({ value }) => value ?? [])]
-    .sort((a, b) => wasPaused(a) - wasPaused(b) || a.since_ms - b.since_ms);
-  return best === response ? null : best;
-}
-
-function wasPaused({ node, changes }) {
-  return changes.some((change) => change.node === node && change.state === "down");
+  return [response, ...answers.flatMap(({ value }) => value ?? [])].sort((a, b) => unseenMs(a, from) - unseenMs(b, from))[0];
 }
 
 /** The seconds in the URL's parameter `range`, or `fallback` if it is not one of the choices. */

@@ -31,6 +31,8 @@ const SETTLING_MS = 5000;
 export function merged(history, response) {
   const { complete, now_ms: now } = response;
   let { leaders, nodes } = withChanges(complete ? initialTracks(response) : history, response.changes);
+  // The peers of a paused node have gone on without it.
+  if (nodes.size > 1) leaders = leaders.map((track) => pausesOf(response).reduce(withUnknown, track));
   if (complete && history) {
     const end = Math.min(history.now, now); // the clock may have stepped back
     const cut = Math.max(response.since_ms, end - SETTLING_MS, Math.min(end, reliableFrom(history, response.node)));
@@ -59,6 +61,28 @@ export function merged(history, response) {
     cursor: response.cursor,
     node: response.node,
   };
+}
+
+/** How much of the time after `from` a response cannot account for, because its node had not started or was paused. */
+export function unseenMs(response, from) {
+  const gaps = [{ start: from, end: response.since_ms }, ...pausesOf(response).map(({ start, end }) => ({ start, end: end + SETTLING_MS }))];
+  return gaps.reduce((sum, { start, end }) => sum + Math.max(0, end - Math.max(start, from)), 0);
+}
+
+/** A node lists itself as down, without a fault, for the time in which its process did not run. */
+function pausesOf({ node, changes, now_ms: now }) {
+  const track = changes.filter((change) => change.node === node).map((change) => ({ time: change.time_ms, value: stateOf(change) }));
+  return spans(track, now).filter((span) => span.value === "down").map((span) => ({ ...span, node }));
+}
+
+/** A node that resumes needs a moment to learn who has taken its partitions. */
+function withUnknown(track, { node, start, end: resumedAt }) {
+  const isOther = ({ value }) => value && value !== node;
+  const successor = !isOther(track.findLast((step) => step.time <= resumedAt) ?? {}) &&
+    track.find((step) => isOther(step) && step.time > resumedAt && step.time < resumedAt + SETTLING_MS);
+  const end = successor ? successor.time : resumedAt;
+  const resumed = { ...track.findLast((step) => step.time <= end), time: end };
+  return [...track.filter((step) => step.time < start), { time: start, value: undefined }, resumed, ...track.filter((step) => step.time > end)];
 }
 
 function initialTracks({ initial, since_ms: time }) {

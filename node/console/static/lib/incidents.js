@@ -54,7 +54,8 @@ export function outagesOf({ leaders, now }) {
 /** @returns {Incident[]} The newest first. Each outage is among the `outages` or the `related` of exactly one. */
 export function incidentsOf(history) {
   const absences = [...history.nodes].flatMap(([node, track]) => absencesOf(node, track)).sort((a, b) => a.start - b.start);
-  const losses = absences.filter((one) => one.wasUp).map((one) => ({ ...one, outages: [], handedOver: [], rebalanced: [] }));
+  const isUnseen = ({ start }) => history.leaders.some((track) => track.some((step) => step.time === start && step.value === undefined));
+  const losses = absences.filter((one) => one.wasUp).map((one) => ({ ...one, isUnseen: isUnseen(one), outages: [], handedOver: [], rebalanced: [] }));
   let rest = outagesOf(history);
   const assign = (list, findOwner) => {
     rest = rest.filter((outage) => {
@@ -72,7 +73,7 @@ export function incidentsOf(history) {
     .filter((one) => one.next === "up")
     .map((one) => ({ ...one, outages: [] }))
     .sort((a, b) => a.end - b.end);
-  const leaderless = noticed.filter((loss) => !loss.outages.some((outage) => outage.before === loss.node));
+  const leaderless = noticed.filter((loss) => !loss.isUnseen && !loss.outages.some((outage) => outage.before === loss.node));
   assign("handedOver", (outage) => leaderless.find((loss) => handedOver(loss, outage)));
   assign("rebalanced", (outage) => noticed.findLast((loss) => rebalanced(loss, outage)));
   assign("outages", (outage) => returns.findLast((back) => tookOver(back, outage)));
@@ -152,7 +153,7 @@ function bursts(outages) {
   return found;
 }
 
-function lossIncident({ node, start, isDown, fault, outages, handedOver: given, rebalanced: moved }) {
+function lossIncident({ node, start, isDown, isUnseen, fault, outages, handedOver: given, rebalanced: moved }) {
   const effect = [
     given.length && `It first handed over ${transferred(given)}.`,
     recovery(outages),
@@ -160,7 +161,8 @@ function lossIncident({ node, start, isDown, fault, outages, handedOver: given, 
   ].filter(Boolean).join(" ");
   if (given.length && !outages.length && !fault) return incident("stop", start, node, given, `${node} stopped.`, effect);
   const cause = fault ? FAULTS.get(fault)(node)[0] : `${node} ${given.length ? "stopped" : isDown ? "went down" : "did not respond for a moment"}.`;
-  const found = incident("loss", start, node, outages, cause, effect || "No partition changed its leader.");
+  const otherwise = isUnseen ? "The leaders of that time are unknown." : "No partition changed its leader.";
+  const found = incident("loss", start, node, outages, cause, effect || otherwise);
   return { ...found, related: [...given, ...moved] };
 }
 
