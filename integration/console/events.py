@@ -29,6 +29,15 @@ def stored(nodes, stream):
     return body["events"]
 
 
+def remove(nodes, stream, operation, **body):
+    """Delete, truncate or erase, as another client would."""
+    query = urlencode({"id": stream})
+    if operation == "delete":
+        assert nodes.call("DELETE", f"/v1/streams/-?{query}")[0] == 200
+    else:
+        assert nodes.call("POST", f"/v1/streams/-/{operation}?{query}", body)[0] == 200
+
+
 def button(within, name):
     return within.get_by_role("button", name=name, exact=True)
 

@@ -6,7 +6,7 @@ from uuid import uuid4
 
 from playwright.sync_api import expect
 
-from integration.console.events import button, expect_numbers, open_view, run, stored
+from integration.console.events import button, expect_numbers, open_view, remove, rows, run, stored
 
 
 def effect(nodes, stream, type, cause=None, **metadata):
@@ -77,6 +77,26 @@ def test_hidden_erased_and_deleted_causes_are_gaps(page, secured, sign_in, allow
     show(page, secured, last[0])
     expect(items(page, "Causes, oldest first")).to_contain_text(["First", "hidden by your grants"])
     expect(section(page)).not_to_contain_text("Secret")
+
+
+def test_an_open_row_loses_the_causes_and_effects_that_are_removed(page, cluster, allowed_errors):
+    allowed_errors.append("status of 404 .*going-")
+    open_view(page, cluster, "/live", prefix="going-payment")
+    expect(page.get_by_role("status", name="Live view")).to_have_text("Live")
+    placed = effect(cluster, "going-order", "Placed", actor="alice")
+    paid = effect(cluster, "going-payment", "Paid", placed)
+    effect(cluster, "going-invoice", "Invoiced", paid, actor="bob")
+    effect(cluster, "going-mail", "Mailed", paid, actor="carol")
+    rows(page).locator("summary").press("Enter")
+    for stream, operation, actor in [
+        ("going-order", "erase", "alice"),
+        ("going-invoice", "erase", "bob"),
+        ("going-mail", "delete", "carol"),
+    ]:
+        expect(section(page)).to_contain_text(actor)
+        remove(cluster, stream, operation)
+        expect(section(page)).not_to_contain_text(actor)
+    expect(items(page, "Causes, oldest first")).to_contain_text(["is erased"])
 
 
 def test_junk_and_cycles_end_the_chain(page, cluster):

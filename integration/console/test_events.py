@@ -7,7 +7,17 @@ from uuid import uuid4
 
 from playwright.sync_api import expect
 
-from integration.console.events import append, button, expect_numbers, link, open_view, rows, run, stored
+from integration.console.events import (
+    append,
+    button,
+    expect_numbers,
+    link,
+    open_view,
+    remove,
+    rows,
+    run,
+    stored,
+)
 
 ODD_LABELS = ["<img src=x onerror=alert(1)>", 'a/b#c%20d,e&f="g"+h', "שלום:עולם"]
 EVENT = {"type": "Noted", "data": {}}
@@ -163,6 +173,15 @@ def test_timers_are_listed_for_the_store_and_for_their_stream(page, cluster):
     post(cluster, "timed-1", cancel_timers=[name, "last", *more])
     expect(page.get_by_role("region", name="Pending timers")).to_be_hidden()
     post(cluster, "timed-2", cancel_timers=["middle"])
+
+
+def test_an_open_timer_goes_when_its_stream_is_erased(page, cluster):
+    post(cluster, "timed-erased", events=[EVENT], timers=[timer("private", 2901)])
+    open_view(page, cluster, "/timers", stream="timed-erased")
+    timer_rows(page).locator("summary").click()
+    expect(page.get_by_role("region", name="Data")).to_be_visible()
+    remove(cluster, "timed-erased", "erase")
+    expect(page.get_by_text("No pending timers")).to_be_visible()
 
 
 def test_overdue_timers_are_marked_and_the_overview_warns(page, cluster):

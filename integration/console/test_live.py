@@ -9,14 +9,22 @@ import select
 import threading
 import time
 from contextlib import ExitStack
-from urllib.parse import urlencode
 
 import pytest
 from playwright.sync_api import expect
 
 from allsource import Client, NewEvent
 from allsource.storage.model.partition import partition_of
-from integration.console.events import append, button, expect_numbers, open_view, rows, running_snippet
+from integration.console.events import (
+    append,
+    button,
+    expect_numbers,
+    open_view,
+    remove,
+    rows,
+    running_snippet,
+    stored,
+)
 from integration.harness import CLIENT_SECRET, PATIENCE_S
 
 LIVE_ROWS = 500
@@ -42,14 +50,6 @@ def is_forward(url):
 def expect_data(page, texts):
     """The rows show these beginnings of their data, from the top."""
     expect(rows(page).locator("summary .event-data")).to_have_text([re.compile(text) for text in texts])
-
-
-def remove(nodes, stream, operation, **body):
-    query = urlencode({"id": stream})
-    if operation == "delete":
-        assert nodes.call("DELETE", f"/v1/streams/-?{query}")[0] == 200
-    else:
-        assert nodes.call("POST", f"/v1/streams/-/{operation}?{query}", body)[0] == 200
 
 
 @pytest.mark.parametrize("kind", ["stream", "tag", "partition", "prefix"])
@@ -87,6 +87,28 @@ def test_rows_lose_what_another_client_removes_also_while_paused(page, cluster, 
     expect_state(page, "Live")
 
 
+@pytest.mark.parametrize("route", ["/stream", "/events", "/find", "/id"])
+def test_a_page_that_is_not_live_also_loses_what_is_removed(page, cluster, allowed_errors, route):
+    allowed_errors.append("status of 404")
+    stream = f"kept-by-{route[1:]}"
+    part = {"stream": stream, "events": [{"type": "Noted", "data": "private"}], "labels": [stream]}
+    assert cluster.call("POST", "/v1/append", {"streams": [part]})[0] == 201
+    params = {
+        "/stream": {"id": stream},
+        "/events": {"prefix": stream},
+        "/find": {"label": stream},
+        "/id": {"id": stored(cluster, stream)[0]["id"]},
+    }[route]
+    open_view(page, cluster, route, **params)
+    expect_data(page, ["private"])
+    remove(cluster, stream, "erase")
+    expect_data(page, ["^Erased$"])
+    rows(page).locator("summary").press("Enter")
+    expect(rows(page)).to_contain_text("The data and metadata of this event are erased")
+    remove(cluster, stream, "delete")
+    expect_data(page, [])
+
+
 def test_an_erasure_in_the_live_view_of_a_prefix_leaves_the_other_rows(page, cluster):
     follow(page, cluster, "prefix", "partly-")
     append(cluster, "partly-kept", 2)
@@ -98,6 +120,20 @@ def test_an_erasure_in_the_live_view_of_a_prefix_leaves_the_other_rows(page, clu
     dialog.get_by_role("textbox").fill("partly-erased")
     button(dialog, "Erase").click()
     expect_data(page, ["^Erased$", "1", "0"])
+
+
+def test_the_events_of_all_partitions_are_newest_first_as_on_events(page, cluster):
+    follow(page, cluster, "prefix", "merged-")
+    button(page, "Pause").click()  # so that one batch has them all
+    streams = [f"merged-{number % 7}" for number in range(14)]
+    for stream in streams:
+        append(cluster, stream, 1)
+    button(page, "Resume").click()
+    expect(rows(page)).to_have_count(len(streams))
+    live = rows(page).locator(".event-stream").all_inner_texts()
+    open_view(page, cluster, "/events", prefix="merged-")
+    expect(button(page, "Refresh")).to_be_visible()
+    assert live == rows(page).locator(".event-stream").all_inner_texts() == streams[::-1]
 
 
 @pytest.mark.parametrize("kind", ["stream", "prefix"])

@@ -137,15 +137,15 @@ def test_a_filtered_page_without_matches_offers_to_search_on(page, cluster):
 def test_requests_do_not_grow_with_the_stream(page, cluster):
     for _ in range(4):
         append(cluster, "{long}-a", 5000)
-    reads = []
-    page.on("request", lambda request: "/events?" in request.url and reads.append(request.url))
+    reads = set()  # each page repeats one more read, to notice removals
+    page.on("request", lambda request: "/events?" in request.url and reads.add(request.url))
     open_view(page, cluster, "/stream", id="{long}-a")
     expect_numbers(page, range(20_000, 19_950, -1))
-    assert len(reads) == 1
+    assert len(reads) <= 2
     until = stored(cluster, "{long}-a")[0]["timestamp"]
     open_view(page, cluster, "/tag", id="long", until=until)
     expect_numbers(page, range(5000, 4950, -1))
-    assert len(reads) <= 3 + (20_000).bit_length()
+    assert len(reads) <= 5 + (20_000).bit_length()
 
 
 def test_data_is_shown_as_stored(page, cluster):

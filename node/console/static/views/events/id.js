@@ -57,7 +57,7 @@ function search(result, id, signal) {
       for (;;) {
         const found = await getEvents(`/v1/ids/${id}/events`, { from }, wanted);
         wanted.throwIfAborted();
-        if (!found.next_from) return result.replaceChildren(outcome(found.events));
+        if (!found.next_from) return result.replaceChildren(outcome(found.events, signal));
         from = found.next_from;
         progress.value = found.progress;
         percent.textContent = `${Math.floor(100 * found.progress)} %`;
@@ -74,8 +74,8 @@ function search(result, id, signal) {
   return run();
 }
 
-function outcome(events) {
-  if (events.length) return card(`Found ${plural(events.length, "event")}`, listOf(events, { isOpen: true }));
+function outcome(events, signal) {
+  if (events.length) return card(`Found ${plural(events.length, "event")}`, listOf(events, signal, { isOpen: true }));
   const title = canReadAll("") ? "No event has this id" : "No event that you can read has this id";
   return card(null, empty(title, `All partitions were searched. The search omits deleted events${isDatabase() ? "" : ", $cluster and $audit"}.`));
 }

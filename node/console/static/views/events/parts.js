@@ -6,7 +6,8 @@ import { current, href } from "../../lib/router.js";
 import { card, copyButton, empty, errorBox, loading, notice } from "../../lib/ui.js";
 import { parseEvents } from "../streams/json.js";
 import { pager } from "../streams/links.js";
-import { eventList, eventRow } from "../streams/rows.js";
+import { recheckPage } from "../streams/removals.js";
+import { eventList, keptRow } from "../streams/rows.js";
 import { curl } from "../streams/snippets.js";
 import { PAGE_CHARACTERS, PAGE_EVENTS, READS_PER_PAGE } from "../streams/source.js";
 
@@ -16,10 +17,12 @@ export async function getEvents(path, query, signal) {
   return { ...parseEvents(text), size: text.length };
 }
 
-/** A list of events of any streams. */
-export function listOf(events, { isOpen = false } = {}) {
+/** A list of events of any streams. Until the signal aborts, it loses what is erased or deleted. */
+export function listOf(events, signal, { isOpen = false } = {}) {
   const { element, list } = eventList(null);
-  list.append(...events.map((event) => eventRow(null, event, { load: () => event, isOpen })));
+  const rows = events.map((event) => keptRow(null, event, { isOpen }));
+  list.append(...rows.map((row) => row.element));
+  recheckPage(null, [], rows, signal);
   return element;
 }
 
@@ -42,7 +45,7 @@ export function appendPage(content, path, filters, { actions, nothing }, signal)
       const absence = next ? empty("No match so far", h("a", { href: links.Older }, "Keep searching")) : from ? empty("No older events") : nothing;
       result.replaceChildren(
         card({ title: "Events", hint: events.length > 0 && plural(events.length, "event"), actions: buttons },
-          events.length ? listOf(events) : absence,
+          events.length ? listOf(events, signal) : absence,
           events.length > 15 && h("div", { class: "events-footer" }, pager(links, "Pages, below the list"))));
       if (isRestricted) result.prepend(notice("info", "The search covers only the streams that your grants let you read."));
     } catch (error) {

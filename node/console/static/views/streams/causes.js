@@ -1,14 +1,19 @@
 /** The section of an open event that shows its chain of causes and its tree of effects. */
 import { h, name, visible } from "../../lib/dom.js";
 import { count, time } from "../../lib/format.js";
+import { poll, sleep } from "../../lib/poll.js";
 import { href, leaving } from "../../lib/router.js";
-import { badge, errorBox, loading } from "../../lib/ui.js";
+import { badge, errorBox, loading, update } from "../../lib/ui.js";
 import { correlationOf, explain, linkOf, metadataOf } from "./cause-tree.js";
+import { BATCH_MS } from "./follow.js";
 
 const TITLE = "Causes and effects";
 /** A deeper row shows its depth as a number. */
 const INDENTED_LEVELS = 6;
 const METADATA_CHARACTERS = 200;
+/** A long chain takes many requests, so the section rests in proportion to the time that they took. */
+const REST_FACTOR = 10;
+const REST_MS_MAX = 20_000;
 const LINK_KEYS = ["causation_id", "causation_stream", "causation_version", "correlation_id"];
 const REASONS = {
   erased: "is erased.",
@@ -21,21 +26,26 @@ const REASONS = {
   limit: "was not read, because the chain is too long for one page.",
 };
 
-/** The section loads by itself, until `closed` aborts or the user leaves the view. */
+/**
+ * The section loads by itself, and again and again, so that it loses what is erased or deleted. It ends when `closed`
+ * aborts, its row is removed, or the user leaves the view.
+ */
 export function causesSection(event, closed) {
-  const signal = AbortSignal.any([closed, leaving()]);
-  const content = h("div");
-  const load = async () => {
-    content.replaceChildren(loading());
+  const removed = new AbortController();
+  const signal = AbortSignal.any([closed, removed.signal, leaving()]);
+  const content = h("div", null, loading());
+  poll(async () => {
+    const start = performance.now();
     try {
-      content.replaceChildren(drawn(event, await explain(event, signal)));
+      update(content, drawn(event, await explain(event, signal)));
     } catch (error) {
       if (signal.aborted) return;
       if (error.name !== "ApiError") throw error;
-      content.replaceChildren(errorBox(error, load));
+      update(content, errorBox(error));
     }
-  };
-  load();
+    await sleep(Math.min(REST_MS_MAX, REST_FACTOR * (performance.now() - start)), signal);
+    if (!content.isConnected) removed.abort();
+  }, BATCH_MS, signal);
   return h("section", { class: "causes", "aria-label": TITLE }, h("h3", null, TITLE), content);
 }
 

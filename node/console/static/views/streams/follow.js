@@ -80,7 +80,7 @@ export function sourceFollower(source, types, sink) {
 
 /** Whether a read that has failed may succeed later. */
 export function isTemporary(error) {
-  return error.status === 0 || error.status >= 500 || error instanceof TypeError;
+  return error.status === 0 || error.status === 429 || error.status >= 500 || error instanceof TypeError;
 }
 
 function restored() {

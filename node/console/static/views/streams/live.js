@@ -5,7 +5,7 @@ import { current, go, href } from "../../lib/router.js";
 import { badge, button, card, copyButton, empty, errorBox, update } from "../../lib/ui.js";
 import { LIVE_ROWS, prefixFollower, sourceFollower } from "./follow.js";
 import { noticeFollower, recheckRows } from "./removals.js";
-import { eraseRow, eventList, eventRow, noteRow, rangeText } from "./rows.js";
+import { eventList, eventRow, noteRow, rangeText, shownRow } from "./rows.js";
 import { curl, pythonSubscribe } from "./snippets.js";
 import { Source } from "./source.js";
 
@@ -35,9 +35,12 @@ export function liveCard(source, prefix, types, signal) {
   let shownState;
   let running = null;
 
-  const prepend = (rows) => {
-    list.prepend(...rows.reverse());
-    waiting.hidden ||= rows.length > 0;
+  const byElement = new WeakMap();
+  const insert = (row) => {
+    // The partitions of a prefix arrive one after the other.
+    const newer = !source && byElement.has(row) && [...list.children].findLast((other) => isNewer(byElement.get(other), byElement.get(row)));
+    list.insertBefore(row, newer ? newer.nextSibling : list.firstChild);
+    waiting.hidden = true;
     while (list.children.length > LIVE_ROWS) {
       list.lastChild.remove();
       dropped.hidden = false;
@@ -45,24 +48,22 @@ export function liveCard(source, prefix, types, signal) {
   };
   // Opening a row pauses, so that the row stays in place while the user reads it.
   const onToggle = (isOpen) => isOpen && running && toggle();
-  const byElement = new WeakMap();
   const shown = () => [...list.children].flatMap((element) => byElement.get(element) ?? []);
   const notices = source ? null : noticeFollower(prefix, shown, signal);
   if (source) recheckRows(source, types, shown, signal);
 
   const sink = {
     add(events) {
-      const elements = events.map((event) => {
+      for (const event of events) {
         const element = eventRow(source, event, { load: loader(source, event, signal), onToggle });
         byElement.set(element, shownRow(element, event, source?.numberOf(event)));
-        return element;
-      });
-      prepend(elements);
-      for (const element of elements) notices?.check(byElement.get(element));
+        insert(element);
+        notices?.check(byElement.get(element));
+      }
     },
     passed: notices?.start,
-    deleted: (number) => prepend([noteRow(`${plural(number, "deleted event")} passed over.`)]),
-    skipped: (first, last) => prepend([skippedRow(source, types, first, last)]),
+    deleted: (number) => insert(noteRow(`${plural(number, "deleted event")} passed over.`)),
+    skipped: (first, last) => insert(skippedRow(source, types, first, last)),
     state(state, error) {
       if (state === shownState) return;
       shownState = state;
@@ -97,13 +98,9 @@ export function liveCard(source, prefix, types, signal) {
   };
 }
 
-/** @returns {import("./removals.js").Shown} */
-function shownRow(element, { stream, version, erased }, number) {
-  const erase = () => {
-    if (!erased) eraseRow(element);
-    erased = true;
-  };
-  return { stream, version, number, erase, remove: () => element.remove() };
+/** The order of GET /v1/log, in which a cause is older than its effects. A partition delivers its own events in order. */
+function isNewer(one, other) {
+  return one && (one.timestamp === other.timestamp ? one.partition > other.partition : one.timestamp > other.timestamp);
 }
 
 /** Reads an event again when its row opens. Rows therefore hold only the beginning of its data. */

@@ -9,7 +9,8 @@ import { count, plural } from "../../lib/format.js";
 import { current, go, href } from "../../lib/router.js";
 import { card, copyButton, empty } from "../../lib/ui.js";
 import { pager } from "./links.js";
-import { eventList, eventRow, noteRow, rangeText } from "./rows.js";
+import { recheckPage } from "./removals.js";
+import { eventList, keptRow, noteRow, rangeText } from "./rows.js";
 import { curl, pythonRead } from "./snippets.js";
 
 /**
@@ -29,7 +30,9 @@ export async function pageCard(source, selection, signal) {
   const [older, newer] = backward ? [page.next, before] : [before, page.next];
 
   const { element, list } = eventList(source);
-  const rows = page.events.map((event) => row(source, event, selection.open));
+  const kept = page.events.map((event) => row(source, event, selection.open));
+  recheckPage(source, types, kept, signal);
+  const rows = kept.map((one) => one.element);
   if (!backward) rows.reverse();
   if (older === null && page.oldest > 1 && page.low === page.oldest) {
     rows.push(noteRow(`${rangeText(source, 1, page.oldest - 1)}: deleted.`));
@@ -63,7 +66,7 @@ function row(source, event, open) {
     if (isOpen) params.append("open", number);
     go(path, params, { replace: true });
   };
-  return eventRow(source, event, { load: () => event, isOpen: open.includes(number), onToggle });
+  return keptRow(source, event, { isOpen: open.includes(number), onToggle });
 }
 
 function searchedRange(source, { start, next }, backward) {

@@ -42,8 +42,27 @@ export function eventRow(source, event, { load, isOpen = false, onToggle }) {
   return h("li", { class: "event" }, details);
 }
 
+/** @returns {import("./removals.js").Shown} It does not keep the event's data. */
+export function shownRow(element, { stream, version, timestamp, partition, erased }, number) {
+  const erase = () => {
+    if (!erased) eraseRow(element);
+    erased = true;
+  };
+  return { element, stream, version, timestamp, partition, number, erase, remove: () => element.remove() };
+}
+
+/** Like `shownRow`, for a new row that keeps its event until that is erased. `options` are those of `eventRow`. */
+export function keptRow(source, event, options) {
+  const row = shownRow(eventRow(source, event, { ...options, load: () => event }), event, source?.numberOf(event) ?? event.version);
+  const erase = (erased) => {
+    event = erased;
+    row.erase();
+  };
+  return { ...row, erase };
+}
+
 /** Closes an event's row, and removes its data and labels. */
-export function eraseRow(row) {
+function eraseRow(row) {
   if (row.contains(document.activeElement)) row.querySelector("summary").focus();
   row.querySelector("details").open = false;
   row.querySelector(".event-data").replaceWith(dataCell({ erased: true }));

@@ -27,20 +27,21 @@ export function streamTimers(stream, signal) {
 
 /**
  * Show in `element` what `draw` returns for a route's response and the node's time, and keep it current. An open
- * row pauses the updates, so that it stays in place.
+ * row stays in place: meanwhile, the list only loses the timers that are gone.
  */
 export function followTimers(element, path, query, draw, signal) {
   const isPaused = () => element.querySelector("details[open]");
   poll(async () => {
-    if (isPaused()) return;
     try {
       const response = await request("GET", path, { query, signal });
       const now = Date.parse(response.headers.get("date")) || Date.now(); // the browser's clock may be wrong
       const found = parseEvents(await response.text());
+      const pending = new Set(found.timers.map((timer) => timer.event.id));
+      for (const row of element.querySelectorAll("[data-event]")) if (!pending.has(row.dataset.event)) row.parentNode.remove();
       if (!isPaused()) update(element, draw(found, now));
     } catch (error) {
       if (error.name !== "ApiError") throw error;
-      update(element, notice("warn", `The timers did not load: ${error.message}`));
+      if (!isPaused()) update(element, notice("warn", `The timers did not load: ${error.message}`));
     }
   }, POLL_MS, signal);
 }
