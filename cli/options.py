@@ -51,7 +51,7 @@ check_option = click.option(
     "--check",
     is_flag=True,
     help="Exit with status 1 if some partition accepts no writes, and with 3 if all do but a node is down,"
-    " damaged, full or unable to catch up.",
+    " damaged, full or unable to catch up, or a replica is missing.",
 )
 
 NOTHING_CHANGED = "dry run: nothing was changed"

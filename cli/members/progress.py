@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from allsource.cli.control.status import ClusterStatus, merge_statuses
 from allsource.client.cluster_map import read_address
 from allsource.cluster.membership.addresses import Endpoint
+from allsource.cluster.membership.health import MISSING_REPLICAS
 from allsource.cluster.membership.inventory import NOTHING_KNOWN, HeldReplica, Inventory
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.plan import Holders
@@ -89,6 +90,7 @@ class ChangeProgress:
             or self.in_transition
             or self.off_preferred_leader
             or self.newest.ownerless()
+            or any(each.kind == MISSING_REPLICAS for each in self.newest.conditions())
         )
 
 

@@ -68,7 +68,7 @@ class Degraded(click.ClickException):
 
 def check_health(now: ChangeProgress) -> None:
     """The test of `--check`. Raises `ClickException` if a partition accepts no writes, else `Degraded` if
-    there is any other problem. A membership change in progress is not a problem."""
+    there is any other problem. A move of replicas is not a problem, unless a partition lacks one."""
     if descriptions := problems(now):
         has_outage = any(each.level == BAD for each in now.newest.conditions())
         kind = click.ClickException if has_outage else Degraded
@@ -160,6 +160,8 @@ def missing_replicas(now: ChangeProgress) -> list[str]:
     if now.newest.rebalance is not None and (lacking := now.newest.rebalance.under_replicated):
         lines.append(f"too few replicas: {describe_partitions(lacking)}")
     for node in now.newest.nodes:
+        if node.asks_to_join:
+            continue
         missed = [part.partition for part in now.newest.partitions if node.id in part.replicas]
         if node.state == DOWN and missed:
             since = f"{node.id} has been down for {duration(node.silent_s)}"

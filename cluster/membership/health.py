@@ -39,6 +39,7 @@ from allsource.cluster.membership.status import (
 from allsource.storage.model.printable import describe_partitions, pluralize
 
 LOG_STOPPED = "log stopped"
+MISSING_REPLICAS = "missing_replicas"
 _EMPTY_DISK, _DISK_HANGS, _OUTAGE, _DAMAGED = "empty disk", "disk hangs", "database outage", "damaged"
 _WATCH = "`allsource cluster status --watch`"
 _CHECK_DATABASE = "Check the PostgreSQL server and the network to it."
@@ -63,7 +64,12 @@ def assessed[View: ClusterView](view: View) -> View:
         ((len(row) - 1) // 2 - len(part.faults) for part, row in zip(partitions, rows, strict=True)),
         default=0,
     )
-    return replace(view, health=_health(view, spare))
+    lacking = [
+        part.partition
+        for part in partitions
+        if (row := holders.get(part.partition)) and len(nodes.keys() & row) < len(part.wanted)
+    ]
+    return replace(view, health=_health(view, spare, lacking))
 
 
 def _of_unjoined[View: ClusterView](view: View) -> View:
@@ -114,7 +120,7 @@ def fault_of(*, is_down: bool, empty_disk: bool, disk_hangs: bool, outage: bool,
 def _fault_of(node: NodeView) -> str:
     return fault_of(
         is_down=node.state == DOWN,
-        empty_disk=node.empty_disk or node.was_empty,
+        empty_disk=node.empty_disk or node.was_empty or node.asks_to_join,
         disk_hangs=node.disk_hangs,
         outage=node.outage,
         is_stuck=node.full,
@@ -189,6 +195,15 @@ def _liveness(node: NodeView, view: ClusterView, without_quorum: Sequence[int]) 
     name = node.id
     if node.empty_disk:
         return _empty_disk(node, view.warnings)
+    if node.asks_to_join:
+        return StatusCondition(
+            kind="not_joined",
+            level=INFO,
+            label="asks to join",
+            reason=f"{name} runs, and asks to join",
+            steps=("If this lasts, its log says what it waits for.",),
+            fails_check=True,
+        )
     if node.state == SUSPECT:
         return StatusCondition(kind=SUSPECT, level=WARN, label=SUSPECT, reason=f"{name} is not responding")
     if node.state != DOWN:
@@ -385,10 +400,11 @@ def _damage(node: NodeView, view: ClusterView) -> Iterator[StatusCondition]:
 # -- the cluster
 
 
-def _health(view: ClusterView, spare: int) -> ClusterHealth:
-    """`spare` is the number of replicas that every partition can still lose."""
+def _health(view: ClusterView, spare: int, lacking: Collection[int]) -> ClusterHealth:
+    """`spare` is the number of replicas that every partition can still lose. The `lacking` partitions have
+    fewer replicas than the map names."""
     outages, total = list(_outages(view)), len(view.partitions)
-    conditions = (*outages, *_pause(view), *_last_resort(view))
+    conditions = (*outages, *_missing_replicas(lacking), *_pause(view), *_last_resort(view))
     if outages:
         stopped = sum(part.availability != WRITABLE for part in view.partitions)
         some = f"{stopped} of {total} partitions {'accepts' if stopped == 1 else 'accept'} no writes"
@@ -460,6 +476,20 @@ def _outages(view: ClusterView) -> Iterator[StatusCondition]:
             yield StatusCondition(
                 kind=kind, level=BAD, label=label, reason=reason, steps=tuple(steps), fails_check=True
             )
+
+
+def _missing_replicas(lacking: Collection[int]) -> Iterator[StatusCondition]:
+    """A replica that exists on a node that has failed is in that node's condition instead."""
+    if lacking:
+        label = f"{pluralize(len(lacking), 'partition lacks', 'partitions lack')} a replica"
+        yield StatusCondition(
+            kind=MISSING_REPLICAS,
+            level=WARN,
+            label=label,
+            reason=label,
+            steps=(f"Keep the nodes running until the copies are done. To follow them: {_WATCH}.",),
+            fails_check=True,
+        )
 
 
 def _pause(view: ClusterView) -> Iterator[StatusCondition]:

@@ -98,6 +98,36 @@ def test_a_wiped_node_has_an_empty_disk_and_a_deadline_everywhere(page: Page, th
     expect(banner).to_contain_text(re.compile("3 nodes up.*via n1"))
 
 
+def test_a_refill_is_a_warning_until_the_copies_are_done(page: Page, three_of_four: Nodes) -> None:
+    cluster, health = three_of_four, page.get_by_role("status", name="Health")
+    kinds: set[str] = set()
+
+    async def has_joined() -> bool:
+        kinds.add((await cluster.process.status("n1")).nodes[2].conditions[0].kind)
+        return "up" in kinds
+
+    page.goto(cluster.url())
+    wipe(cluster, "n3")
+    expect(health).to_contain_text("n3 has an empty disk")
+    command(cluster, "cluster pause")  # holds the copies back
+    joining = cluster.spawn(wait_for(cluster.process, has_joined, "n3 to join"))
+    command(cluster, "cluster replace n3 --yes --no-wait")
+    joining.result()
+    assert "down" not in kinds
+
+    expect(region(page, "Partitions").get_by_text("2 of 3")).to_have_count(4)
+    for _ in screens(page):
+        expect(page.get_by_role("banner")).to_contain_text("4 partitions lack a replica")
+        expect(region(page, "Warnings")).to_contain_text("4 partitions lack a replica")
+    for line in ("status", "cluster status"):
+        assert "4 partitions lack a replica" in command(cluster, f"{line} --check", exit_status=3)
+
+    command(cluster, "cluster resume")
+    expect(page.get_by_role("banner")).to_contain_text("3 nodes up")
+    cluster.restore()
+    command(cluster, "status --check")
+
+
 def test_a_console_on_a_wiped_node_finds_a_member_that_is_not_ready(
     page: Page, three_of_four: Nodes
 ) -> None:

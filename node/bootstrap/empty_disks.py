@@ -12,6 +12,7 @@ from contextlib import suppress
 from allsource.cluster.membership.decisions import EmptyDisk
 from allsource.cluster.membership.space import Space
 from allsource.cluster.protocol.frames import ProtocolError
+from allsource.cluster.protocol.incarnations import NOT_A_MEMBER
 from allsource.cluster.protocol.origin import EmptyDirectory
 from allsource.storage.interface import OnLocalDisk, Storage
 
@@ -30,6 +31,7 @@ class EmptyDisks:
         self._started_at = steady_us()
         self._peers: dict[str, tuple[int, EmptyDisk]] = {}
         """With the time of the handshake."""
+        self._unjoined_at: dict[str, int] = {}
 
     def own(self, can_join: bool | None) -> EmptyDirectory:
         """This node's report, for as long as its directory is empty."""
@@ -42,6 +44,9 @@ class EmptyDisks:
 
     def dialled(self, peer: str, error: Exception | None) -> None:
         """Record the outcome of an attempt to connect to a peer."""
+        self._unjoined_at.pop(peer, None)
+        if isinstance(error, ProtocolError) and (error.empty_peer or error.code == NOT_A_MEMBER):
+            self._unjoined_at[peer] = self._steady_us()
         if not isinstance(error, ProtocolError) or error.empty_peer is None:
             self._peers.pop(peer, None)
             return
@@ -53,3 +58,8 @@ class EmptyDisks:
         """The peers that run on an empty directory now."""
         oldest = self._steady_us() - KNOWN_FOR_US
         return {peer: disk for peer, (at, disk) in self._peers.items() if at >= oldest}
+
+    def unjoined(self) -> list[str]:
+        """Those peers, and the ones that run but fail the handshake because a node has yet to join."""
+        oldest = self._steady_us() - KNOWN_FOR_US
+        return [peer for peer, at in self._unjoined_at.items() if at >= oldest]

@@ -159,6 +159,8 @@ class ReplicaContext(NamedTuple):
     audit: Audit
     empty_disks: Callable[[], Mapping[str, EmptyDisk]] = dict
     """Returns the peers that run on an empty data directory."""
+    unjoined_peers: Callable[[], list[str]] = list
+    """Returns the peers that run, but have yet to join."""
     has_many_users: Callable[[], bool] = lambda: False
     """Whether several users are active."""
     tag_bytes_of: Callable[[str], int | None] = lambda user: None
@@ -557,8 +559,11 @@ def _build_activity(base: _Base, hung_disks: HungDisks) -> ActivityRecorder:
     context = base.context
 
     def empty_nodes() -> list[str]:
-        found = ((base.reconciler.map.member(node), disk) for node, disk in context.empty_disks().items())
-        return [member.id for member, disk in found if member is not None and is_wiped(member, disk)]
+        """A wiped node stays one until it has joined in the place of its old directory."""
+        now = base.reconciler.map
+        found = ((now.member(node), disk) for node, disk in context.empty_disks().items())
+        wiped = [member.id for member, disk in found if member is not None and is_wiped(member, disk)]
+        return [*wiped, *filter(now.replacements_on, context.unjoined_peers())]
 
     def properties() -> dict[str, int]:
         """With the free space that the status shows, which is less than that of the file system."""

@@ -24,6 +24,7 @@ ELECTED = {3: {"owner": "n1"}}
         (DOWN | {"lost": True}, ["down", "lost"], None, "warn"),
         (DOWN | {"empty_disk": True, "replace_in_s": 9}, ["empty_disk"], 9, "warn"),
         (DOWN | {"membership": "joining", "incarnation": 0}, ["not_started", "joining"], None, "ok"),
+        (DOWN | {"membership": "joining", "asks_to_join": True}, ["not_joined", "joining"], None, "ok"),
         (DOWN | {"disk_hangs": True}, ["down", "disk_hangs"], None, "warn"),
         ({"lost": True, "reassign_in_s": 9}, ["up", "returned"], 9, "ok"),
         ({"membership": "leaving"}, ["up", "leaving"], None, "ok"),
@@ -55,6 +56,17 @@ def test_nodes_that_a_quorum_needs_lead_nothing_and_must_be_started() -> None:
         (down,) = node.conditions
         assert f"allsource node --id {node.id}" in str(down.steps)
         assert "allsource cluster" not in str(down.steps), "it must be neither replaced nor removed"
+
+
+@pytest.mark.parametrize(
+    ("holders", "level"),
+    [(["n1", "n2"], "warn"), (["n1", "n2", "removed"], "warn"), (["n1", "n2", "n4"], "ok")],
+)
+def test_a_copy_is_a_warning_only_while_its_partition_lacks_a_replica(holders, level) -> None:
+    move = {"partition": 0, "leader": "n1", "holders": holders, "wanted": ["n1", "n2", "n3"]}
+    move |= {"state": "copying", "blocked_by": "", "progress": 0, "bytes_total": 0, "bytes_left": 0}
+    health = assessed(status_of(4, rebalance={"moves": [move]})).health
+    assert (health.level, any(each.fails_check for each in health.conditions)) == (level, level == "warn")
 
 
 def test_no_move_is_promised_without_a_quorum_and_a_receiver() -> None:

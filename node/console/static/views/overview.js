@@ -236,9 +236,10 @@ function partitionTile(one) {
   const working = one.replicas.filter((replica) => !replica.fault);
   const lag = Math.max(0, ...working.map((replica) => replica.lag ?? 0));
   const isKnown = working.every((replica) => replica.lag !== null);
+  const expected = Math.max(one.replicas.length, one.wanted.length);
   const [note, kind] =
     one.availability in AVAILABILITY ? AVAILABILITY[one.availability]
-    : working.length < one.replicas.length ? [`${working.length} of ${one.replicas.length}`, "warn"]
+    : working.length < expected ? [`${working.length} of ${expected}`, "warn"]
     : one.isMoving ? ["moving"]
     : lag > IN_SYNC_LAG ? [`lag ${count(lag)}`, lag > LAG_MAX && "warn"]
     : [isKnown ? "in sync" : `${working.length} of ${working.length}`];
