@@ -96,7 +96,7 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         json_option("Print the plan as JSON. Changes nothing without --yes."),
         _no_wait_option,
-        click.option("--force", is_flag=True, help="Accept moves that wait for disk space or a node."),
+        click.option("--force", is_flag=True, help="Accept moves that wait for disk space."),
         yes_option,
         dry_run_option("the plan"),
     ):
@@ -477,7 +477,6 @@ def _commit(change: _Change, approved: _Plan) -> int:
         if not plan.has_changes:
             return plan.before.version
         _check_space(change, plan)
-        _check_blockers(change, plan)
         if needs_approval:
             confirm("Apply this change?")  # outside the event loop, where Ctrl-C would wait for the answer
             approved, needs_approval = plan, False
@@ -503,20 +502,6 @@ def _check_space(change: _Change, plan: _Plan) -> None:
         raise click.ClickException(
             f"nothing was changed: the copies do not fit on {', '.join(lacking)}. Add a node or free disk"
             " space first. With --force, the change is made, and these copies wait for space"
-        )
-
-
-def _check_blockers(change: _Change, plan: _Plan) -> None:
-    """New nodes would even out the shares with moves that wait, and leave most missing replicas missing.
-    Only the operator knows whether they should take the place of the member that is down."""
-    planned = plan.planned
-    is_adding = any(plan.before.member(member.id) is None for member in plan.after.members)
-    if planned.blocked and is_adding and not change.force:
-        remove = to_type("cluster", "remove", planned.blockers[0], "--dead", "--config", change.file)
-        raise click.ClickException(
-            f"nothing was changed: {planned.blockage()}. Start what is down, and repeat this command. If"
-            f" {planned.blockers[0]} is lost for good, first run {remove}, and delete it from the file: the"
-            " new nodes then take its replicas. With --force, the change is made, and these moves wait"
         )
 
 

@@ -132,9 +132,13 @@ class Planned(NamedTuple):
         return sorted({node for nodes in self.blocked.values() for node in nodes}, key=by_id)
 
     def blockage(self) -> str:
-        """Describe the moves that wait for the `blockers`."""
+        """Describe the moves that wait for the `blockers`, and how to end the wait."""
         partitions, nodes = pluralize(len(self.blocked), "partition"), ", ".join(self.blockers)
-        return f"{partitions} cannot move while {nodes} {'are' if self.blockers[1:] else 'is'} down"
+        remove = to_type("cluster", "remove", self.blockers[0], "--dead")
+        return (
+            f"{partitions} cannot move while {nodes} {'are' if self.blockers[1:] else 'is'} down. If"
+            f" {self.blockers[0]} is lost for good, run {remove}"
+        )
 
     def deviations(self, status: ClusterStatus) -> int:
         """How many of the planned replicas the cluster no longer wants where the plan put them."""

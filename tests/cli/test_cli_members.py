@@ -435,22 +435,20 @@ def test_the_plan_shows_addresses_and_a_majority_is_not_cut_off(
     assert run(["cluster", "apply", str(stale), "--dry-run"]) == 0, "nodes that are down may have moved"
 
 
-def test_a_node_is_not_added_with_moves_that_wait_for_a_member_that_is_down(
+def test_a_node_is_added_while_a_member_is_down(
     toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, toy.down = toy.map, {"n3"}
     add = ["cluster", "apply", grown(file, 1, 2, 3, 4), "--yes", "--no-wait"]
-    assert (run(add), toy.map) == (1, first)
-    assert "remove n3 --dead" in capsys.readouterr().err
-    assert (run([*add, "--force"]), members(toy)) == (0, ["n1", "n2", "n3", "n4"])
+    assert (run(add), members(toy)) == (0, ["n1", "n2", "n3", "n4"])
+    assert "remove n3 --dead" in capsys.readouterr().out
+
+    toy.looks = 10
+    assert run(["cluster", "remove", "n3", "--dead", "--config", str(file), "--yes", "--no-wait"]) == 0
+    assert members(toy) == ["n1", "n2", "n4"], "as advised"
 
     toy.map, toy.looks = first, 10
     assert run(["cluster", "apply", grown(file, 1, 2, 4), "--yes", "--no-wait"]) == 0, "in its place"
-
-    toy.map, toy.looks = first, 10
-    assert run(["cluster", "remove", "n3", "--dead", "--config", str(file), "--yes", "--no-wait"]) == 0
-    toy.looks = 10
-    assert run(["cluster", "apply", grown(file, 1, 2, 4), "--yes", "--no-wait"]) == 0, "as advised"
 
 
 def test_a_member_is_removed(toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
