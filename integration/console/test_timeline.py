@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from integration.harness import wait_for
 
 DOWN_BUT_RUNNING = {
-    "full": {"state": "down", "full": True},
+    "full": {"state": "down", "fault": "log stopped"},
     "outage": {"state": "down", "fault": "database outage"},
     "hang": {"state": "down", "fault": "disk hangs"},
 }
@@ -190,7 +190,11 @@ def report(*changes, node="n3", since=0, now=100_000, leaders=("n1", "n1", "n2",
         "interval_ms": 2000,
         "complete": complete,
         "samples": [],
-        "initial": {"leaders": list(leaders), "nodes": dict.fromkeys(["n1", "n2", "n3"], "up"), "full": []},
+        "initial": {
+            "leaders": list(leaders),
+            "nodes": dict.fromkeys(["n1", "n2", "n3"], "up"),
+            "faults": {},
+        },
         "changes": [
             {"time_ms": time, "kind": "node", "node": subject}
             | DOWN_BUT_RUNNING.get(value, {"state": value})
@@ -303,7 +307,7 @@ def test_a_full_node_is_called_lost_only_when_it_has_stopped(modules):
     full, lost = modules.evaluate(causes, report((1000, "n1", "full"), (9000, "n1", "down")))
     assert ("full" in full, "down" in full, "down" in lost) == (True, False, True)
     earlier = report((9000, "n1", "up"))
-    earlier["initial"] |= {"nodes": {"n1": "down"}, "full": ["n1"]}
+    earlier["initial"] |= {"nodes": {"n1": "down"}, "faults": {"n1": "log stopped"}}
     assert ["space" in cause for cause in modules.evaluate(causes, earlier)] == [True]
 
 
