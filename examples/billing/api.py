@@ -15,12 +15,14 @@ from service import Subscription
 from tables import invoices
 from wiring import Service, app
 
+from allsource.typed import version_of_etag
+
 Text = Annotated[str, Body(min_length=1, max_length=320, embed=True)]
 ChosenPlan = Annotated[Plan, Body(embed=True)]
 Since = Annotated[AwareDatetime | None, Body()]
 Key = Annotated[str, Header(alias="Idempotency-Key", min_length=1)]
 Cursor = Annotated[str, Header()]
-ETag = Annotated[str, Header(alias="If-Match", pattern=r'^"[0-9]{1,9}"$')]
+ETag = Annotated[str, Header(alias="If-Match")]
 
 
 @app.put("/customers/{customer}", status_code=204)
@@ -70,14 +72,14 @@ async def change_plan(
     billing: Service, subscription: UUID, key: Key, etag: ETag, plan: ChosenPlan, response: Response
 ) -> None:
     version = await billing.change(
-        subscription, lambda state: state.change_plan(plan), int(etag.strip('"')), f"change {key}", plan
+        subscription, lambda state: state.change_plan(plan), version_of_etag(etag), f"change {key}", plan
     )
     response.headers["ETag"] = f'"{version}"'
 
 
 @app.delete("/subscriptions/{subscription}", status_code=204)
 async def cancel(billing: Service, subscription: UUID, key: Key, etag: ETag) -> None:
-    await billing.change(subscription, Subscription.cancel, int(etag.strip('"')), f"cancel {key}")
+    await billing.change(subscription, Subscription.cancel, version_of_etag(etag), f"cancel {key}")
 
 
 @app.get("/customers/{customer}/invoices")

@@ -103,7 +103,7 @@ async def test_a_change_needs_the_current_version(api, worker):
     )
     assert other.status_code == 422
     await worker.advance(timedelta(days=40))
-    await api.delete(subscription, headers={"If-Match": '"2"', "Idempotency-Key": "cancel"})
+    await api.delete(subscription, headers={"If-Match": 'W/"2-gzip"', "Idempotency-Key": "cancel"})
     await worker.advance(timedelta(days=100))
     assert await invoices(api, "cents") == [900, 2900]
 

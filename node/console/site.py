@@ -143,7 +143,10 @@ class ConsoleSite:
             "Cross-Origin-Resource-Policy": "same-origin",
             "Referrer-Policy": "same-origin",
         }
-        if any(tag.value in (file.digest, "*") for tag in request.if_none_match or ()):
+        cached = [
+            tag.value[: len(file.digest)] for tag in request.if_none_match or ()
+        ]  # a proxy adds "-gzip"
+        if file.digest in cached or "*" in cached:
             return Answer(status=304, headers=headers)
         return Answer(body=file.body, headers={**headers, "Content-Type": file.content_type})
 

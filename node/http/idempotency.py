@@ -35,15 +35,13 @@ def key_of(request: web.Request) -> str:
     headers = request.headers
     if STANDARD_KEY_HEADER not in headers:
         return headers.get(KEY_HEADER, "")
-    keys = {key.strip('"') for key in headers.getall(STANDARD_KEY_HEADER)} | {
-        *headers.getall(KEY_HEADER, ())
-    }
-    if len(keys) > 1 or "" in keys:
+    quoted = headers.getall(STANDARD_KEY_HEADER)
+    keys = {*(key.strip('"') for key in quoted), *headers.getall(KEY_HEADER, ())} - {""}
+    if len(keys) > 1:
         raise InvalidRequest(
-            f"a request has one key, which must not be empty: send either {STANDARD_KEY_HEADER} or"
-            f" {KEY_HEADER}, once"
+            f"a request has one key: send either {STANDARD_KEY_HEADER} or {KEY_HEADER}, once"
         )
-    return keys.pop()
+    return next(iter(keys), "")
 
 
 def identity_of(request: web.Request) -> Identity | None:

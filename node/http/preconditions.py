@@ -7,25 +7,22 @@ An erasure changes a stream's events but not its version, so the tag cannot vali
 
 from __future__ import annotations
 
-import re
-
 from aiohttp import web
 
 from allsource.node.http.errors import PreconditionFailed
 from allsource.node.http.operations import Operation, Parameter
 from allsource.storage.model.errors import InvalidRequest, WrongExpectedVersion
+from allsource.storage.model.etags import TAG_PATTERN, version_of_etag
 from allsource.storage.model.expected import ANY, EXISTS, NO_STREAM, parse_expected, show_expected
 
 _HEADERS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
-_TAG = re.compile(r'(?:W/)?"([0-9]{1,18})"')
-"""A proxy that compresses responses makes the tag weak."""
 
 PRECONDITIONS = (
     Parameter(
         "If-Match",
         "header",
         "The `ETag` that the stream must have, or `*` if it must exist.",
-        {"type": "string", "pattern": r'^(\*|(W/)?"[0-9]{1,18}")$'},
+        {"type": "string", "pattern": rf"^(\*|{TAG_PATTERN})$"},
     ),
     Parameter(
         "If-None-Match",
@@ -42,8 +39,9 @@ def etag_header(version: int) -> dict[str, str]:
 
 
 def check_preconditions(request: web.Request, operation: Operation) -> None:
-    """Raise `InvalidRequest` if a write has a conditional header that its route does not declare."""
-    for name in _HEADERS:
+    """Raise `InvalidRequest` if a write has a conditional header that its route does not declare.
+    `If-Match` supersedes `If-Unmodified-Since` (RFC 9110 §13.1.4)."""
+    for name in _HEADERS[:2] if "If-Match" in request.headers else _HEADERS:
         if name in request.headers and all(name != each.name for each in operation.parameters):
             raise InvalidRequest(
                 f"this route cannot check the header {name}, so nothing was done. Remove the header; an"
@@ -61,11 +59,7 @@ def precondition_of(request: web.Request) -> int:
     if "If-Match" not in headers:
         return ANY
     text = ", ".join(headers.getall("If-Match"))
-    if match := _TAG.fullmatch(text):
-        return int(match[1])
-    if text != "*":
-        raise InvalidRequest(f'If-Match must be * or one ETag with its quotes, like "7", not {text[:40]!r}')
-    return EXISTS
+    return EXISTS if text == "*" else version_of_etag(text)
 
 
 def expected_with(precondition: int, expected_version: str | int) -> str | int:

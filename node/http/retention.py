@@ -13,7 +13,6 @@ results for one partition can differ, and the largest counts.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -66,6 +65,7 @@ from allsource.storage.model.errors import (
     Unavailable,
     WrongExpectedVersion,
 )
+from allsource.storage.model.etags import versions_in
 from allsource.storage.model.partition import POLICY_STREAM, STREAM_ID_BYTES_MAX, partition_of
 
 _CONNECTION_CHECK_S = 0.2
@@ -236,7 +236,7 @@ class RetentionRoutes(ServiceRoutes):
                 return _repeated(request, StoredPolicies.of(stored), given)
             if not await _matches(request, submit, old):
                 raise PreconditionFailed(
-                    f'If-Match is not the current ETag, "{old.version}" with its quotes; nothing was'
+                    f'If-Match is not the current ETag, "{old.version}"; nothing was'
                     " changed. Read the policies again, and repeat the change"
                 )
             seen = seen_by(caller.user, old)
@@ -364,12 +364,12 @@ def _incomplete(unexamined: list[int], failures: list[str]) -> Unavailable:
 
 
 async def _matches(request: web.Request, submit: SubmitSystem, newest: StoredPolicies) -> bool:
-    """Whether `If-Match` allows these policies. A proxy that compresses responses makes the tag weak."""
-    tags = ",".join(request.headers.getall("If-Match", ("*",))).split(",")
-    if any(tag.strip() in ("*", f'"{newest.version}"', f'W/"{newest.version}"') for tag in tags):
+    """Whether `If-Match` allows these policies."""
+    header = ",".join(request.headers.getall("If-Match", ("*",)))
+    version, *others = versions_in(header)
+    if header == "*" or newest.version in (version, *others):
         return True
-    match = re.fullmatch(r'(?:W/)?"([0-9]{1,18})"', tags[0].strip())
-    if match is None or (version := int(match[1])) > newest.version:
+    if version is None or version > newest.version:
         return False
     earlier = await read_policies(submit, version) if version else StoredPolicies()
     return looks_same(caller_of(request).user, earlier, newest)

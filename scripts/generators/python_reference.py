@@ -86,7 +86,7 @@ PAGES = {
         "Import these names from `allsource.typed`. [Typed events](../../guides/typed-events.md) is the "
         "guide.",
         """EventTypes Typed Recorded TypedSubscription TypedBatch Aggregate BlockingAggregate Snapshots
-        BlockingTyped Loaded Decision Codec KeyReused UnreadableEvent ErasedEvent""",
+        BlockingTyped Loaded Decision Codec version_of_etag KeyReused UnreadableEvent ErasedEvent""",
     ),
     "outbox": Page(
         "outbox",

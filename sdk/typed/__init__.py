@@ -3,6 +3,8 @@
 registry        `EventTypes`, which maps classes to event types, and upcasts old events (pure)
 renames         applies filters and queries to the former names of types (pure)
 codecs          encodes pydantic, msgspec, attrs and dataclass values (pure)
+recursive_aliases decodes classes with a type alias that contains itself (pure)
+text_values     reads numbers and booleans from their texts (pure)
 fields          describes the fields of such classes, and their shape (pure)
 comparison      finds what a value would lose in its encoding (pure)
 equality        finds the classes whose own `==` makes that comparison unnecessary (pure)
@@ -32,6 +34,7 @@ events. The registry closes at its first use, so broken upcasters are found at s
 registers a type must be imported by then.
 """
 
+from allsource.storage.model.etags import version_of_etag
 from allsource.typed.aggregate import Aggregate, Loaded, Snapshots
 from allsource.typed.blocking import BlockingAggregate, BlockingTyped
 from allsource.typed.codecs import Codec
@@ -56,4 +59,5 @@ __all__ = [
     "TypedBatch",
     "TypedSubscription",
     "UnreadableEvent",
+    "version_of_etag",
 ]

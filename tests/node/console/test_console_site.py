@@ -121,7 +121,7 @@ async def test_a_cached_file_is_revalidated_and_gets_the_current_policy(http, me
     tag = first.headers["ETag"]
     assert first.headers["Cache-Control"] == "no-cache"
     members[1] = ("10.0.0.3", 8103)
-    for cached in (tag, f"W/{tag}", f'"other", {tag}'):
+    for cached in (tag, f"W/{tag}", f'{tag[:-1]}-gzip"', f'"other", {tag}'):
         again = await http.get("/ui/", headers={"If-None-Match": cached})
         assert (again.status, await again.read(), again.headers["ETag"]) == (304, b"", tag)
         assert policy_of(again)["connect-src"] == [

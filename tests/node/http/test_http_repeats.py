@@ -191,6 +191,11 @@ async def pauses(scene):
         await scene.twice("POST", f"{scene.group}/{action}")
         await scene.ask("POST", f"{scene.group}/{opposite}")
         await scene.late()
+    for action, opposite in (("pause", "resume"), ("resume", "pause")):  # each changes nothing
+        await scene.ask("POST", f"{scene.group}/{action}")
+        await scene.twice("POST", f"{scene.group}/{action}")
+        await scene.ask("POST", f"{scene.group}/{opposite}")
+        await scene.late()
 
 
 @covers(ON_ANY_NODE, "skipEvents")
@@ -207,7 +212,10 @@ async def skips(scene):
 
 @covers(ON_ANY_NODE, "replayParkedEvents", "discardParkedEvent")
 async def dead_letters(scene):
+    await scene.park()
+    assert (await scene.twice("POST", f"{scene.group}/replay", {}))["events"] == 0
     await scene.park(1, 2, 3)
+    await scene.late()
     await scene.twice("POST", f"{scene.group}/discard", {"stream": scene.name, "version": 1})
     await scene.park(1)
     await scene.late()
@@ -226,6 +234,9 @@ async def retention(scene):
     await scene.twice("PUT", "/v1/retention", {"policies": []})  # it changes nothing
     await scene.ask("PUT", "/v1/retention", policies)
     await scene.late()
+    async with scene.http.get(f"{scene.node.http}/v1/retention") as response:
+        compressed = f'W/{response.headers["ETag"][:-1]}-gzip"'
+    await scene.twice("PUT", "/v1/retention", {"policies": []}, {"If-Match": compressed})
 
 
 @covers(ON_ONE_NODE, "eraseByLabel")
@@ -719,10 +730,11 @@ async def test_the_standard_header_is_a_key_too(scene):
 
     key, ours = "Idempotency-Key", "X-Allsource-Request-Key"
     assert await append("A", {key: '"1"'}) == 201
-    for copy in ({key: '"1"'}, {key: "1"}, {ours: "1"}, {key: "1", ours: "1"}):
+    for copy in ({key: '"1"'}, {key: "1"}, {ours: "1"}, {key: "1", ours: "1"}, {key: "", ours: "1"}):
         assert await append("A", copy) == 200
     assert await append("B", {key: "1"}) == 409
-    for unclear in ({key: ""}, {key: "2", ours: "3"}, [(key, "2"), (key, "3")]):
+    for unclear in ({key: "2", ours: "3"}, [(key, "2"), (key, "3")]):
         assert await append("B", unclear) == 400
     assert await append("A", {key: "2"}) == 201
-    assert await scene.data() == list("AA")
+    assert [await append("C", {key: ""}) for _ in range(2)] == [201, 201]
+    assert await scene.data() == list("AACC")

@@ -8,6 +8,7 @@ from allsource.node.observe import metrics as names
 from allsource.node.requests.write.tag_quota import mark_of
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.appends.append import AppendRequest, append_part
+from allsource.storage.model.command_keys import ROW_BYTES, CommandKeys
 from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.partition import check_name
@@ -48,6 +49,16 @@ def test_bytes_are_summed_by_user_and_tag_and_rejected_beyond_the_limit() -> Non
     sums = [stored(write_path, *whose) for whose in (("ada", "x"), ("bob", "x"), ("ada", "y"))]
     assert sums == [3 * size, size, size]
     assert write_path.metrics.counter(names.LIMITED, label="tag_bytes") == 1
+
+
+def test_the_key_of_a_command_counts_and_is_never_dropped() -> None:
+    write_path, answers = WritePath(tag_bytes=200), []
+    for number in range(20):
+        keys = CommandKeys("a{x}", bytes([number]) * ROW_BYTES)
+        answers.append(write_path.ask(AppendRequest((), commands=keys), user="ada")[1])
+        write_path.settle()
+    assert (type(answers[0][0]), type(answers[-1][0])) == (AppendResult, AccessDenied)
+    assert stored(write_path, "ada", "x") > 200
 
 
 def test_a_retry_is_not_counted_again() -> None:
