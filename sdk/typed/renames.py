@@ -51,9 +51,11 @@ class Renames:
                         f" stored as {' or '.join(map(repr, current))}. Name the current type to get both"
                     )
 
-    def check_query(self, query: Iterable[Match], subject: str) -> None:
-        """`check` for the types of all items."""
-        self.check([type_ for item in query for type_ in item.types], (), subject)
+    def check_query(self, query: Iterable[Match], subject: str, appended: Collection[str] = ()) -> None:
+        """`check` for the types of all items. A type that is being `appended` is no misspelling, so it
+        needs no class."""
+        types = [type_ for item in query for type_ in item.types]
+        self.check([type_ for type_ in types if type_ in self._known or type_ not in appended], (), subject)
 
     def former(self, types: Collection[str], not_types: Collection[str] = ()) -> tuple[str, ...]:
         """The other stored names whose events can pass this filter."""

@@ -4,7 +4,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import aclosing, nullcontext
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, NamedTuple, Self, overload
+from typing import Any, Literal, NamedTuple, Self, cast, overload
 
 from msgspec import UNSET, UnsetType
 
@@ -191,7 +191,8 @@ class Typed[V]:
     ) -> AppendResult:
         """Append one or more values to a stream atomically, each with `metadata`. The other arguments are
         those of `Client.append`. The event of a timer may be a value too, and gets the `metadata` if the
-        append has only timers. A type in `fail_if` must be registered, and includes its former names.
+        append has only timers. A type in `fail_if` must be registered or appended, and includes its
+        former names.
 
         After `OutcomeUnknown` it is safe to append the same *events* again, but not the same values,
         because each call gives them new ids. To retry, create the events once with `types.to_event` and
@@ -234,7 +235,8 @@ class Typed[V]:
     ) -> AppendResult:
         """A context adds `metadata` to `NewEvent`s and timers too. A retry may have other values in it."""
         if isinstance(fail_if, Condition):  # the store rejects anything else
-            self.types._renames.check_query(fail_if.query, "fail_if")
+            appended = {event.type for part in parts for event in cast("list[NewEvent]", part.events)}
+            self.types._renames.check_query(fail_if.query, "fail_if", appended)
             fail_if = fail_if._replace(query=self.types._renames.widened(fail_if.query))
         check_decided(CONTEXT.get())  # the caller has not asked for the `inherit` below
         with context(metadata=self._metadata(), inherit=True) if self._metadata else nullcontext():

@@ -5,7 +5,15 @@ from dataclasses import dataclass
 
 import pytest
 
-from allsource import ConditionFailed, InvalidRequest, Match, NewEvent, OutcomeUnknown, open_repository
+from allsource import (
+    Condition,
+    ConditionFailed,
+    InvalidRequest,
+    Match,
+    NewEvent,
+    OutcomeUnknown,
+    open_repository,
+)
 from allsource.typed import BlockingTyped, Decision, EventTypes, KeyReused, Typed, matching_events
 from tests.support.stores import new_store
 from tests.typed.orders import OrderPaid, OrderPlaced, order_types
@@ -176,3 +184,13 @@ def test_a_blocking_update_takes_the_same_options(store):
         with pytest.raises(KeyReused):
             orders.update("{t}s", A, never, key="k", fingerprint="another body")
         assert [value for value, _ in orders.read_stream("{t}s")] == [OrderPaid(22)]
+
+
+async def test_a_condition_may_name_an_unregistered_type_that_is_appended():
+    async with open_repository("memory://") as events:
+        orders, once = Typed(events, order_types()), Condition([Match(types=["Audited"])])
+        await orders.append("{t}s", NewEvent.json("Audited"), fail_if=once)
+        with pytest.raises(ConditionFailed):
+            await orders.append("{t}s", NewEvent.json("Audited"), fail_if=once)
+        with pytest.raises(InvalidRequest, match="Audited"):
+            await orders.append("{t}s", OrderPaid(1), fail_if=once)
