@@ -25,7 +25,7 @@ from allsource.storage.model.errors import InvalidRequest, Rejected
 from allsource.storage.model.events import JSON, Event, NewEvent, check_event_type
 from allsource.storage.model.json_text import json_of
 from allsource.storage.model.reads.notices import Notice
-from allsource.typed.codecs import Codec, codec_for, encoded, fault
+from allsource.typed.codecs import Codec, codec_for, decoded, encoded, fault
 from allsource.typed.comparison import other_value
 from allsource.typed.renames import Names, Renames
 
@@ -439,7 +439,7 @@ class EventTypes[V]:
         if event.encoding != codec.encoding:
             raise UnreadableEvent(event, "its data is binary, and should be JSON, or the other way round")
         try:
-            value: V = codec.decode(data)
+            value: V = decoded(codec, data, event.data)
         except Exception as error:  # the class's own validation may raise anything
             cls = self._registered[schema.type].cls
             raise UnreadableEvent(
