@@ -99,7 +99,7 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 @click.option(
     "--unordered",
     is_flag=True,
-    help="Accept rows whose versions decrease. Store an export faster: effects may precede causes.",
+    help="Accept versions that decrease or repeat. Store an export faster: effects may precede causes.",
 )
 @click.option(
     "--index",

@@ -14,7 +14,7 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
-from itertools import chain, islice, takewhile, tee, zip_longest
+from itertools import chain, islice, starmap, takewhile, tee, zip_longest
 from operator import not_
 from typing import NamedTuple
 
@@ -26,6 +26,9 @@ from allsource.cli.transfer.inputs.times import NO_EVENT
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.json_text import check_json
 
+_DELIMITERS = ",;\t|"
+_SETTING_CELLS = 2
+"""A line above the header with at most this many values can be a setting, such as `Period,March`."""
 _SEARCHED_MAX = 1 << 16
 """How far into the input the header is searched."""
 _BLANK = b" \t\r\n\xef\xbb\xbf"
@@ -69,6 +72,12 @@ def as_json(
     if header.is_cut:
         raise InvalidRequest("a name in the header has a line break or an open quotation mark: remove it")
     *above, _ = islice(lines, header.line)
+    if line := _first_row_in(above, header, columns):
+        yield b"\n" * (line - 1)
+        raise InvalidRequest(
+            f"this line belongs to a table, but the header with the columns {_listed(columns.wanted)} is"
+            f" line {header.line}. Import each file separately, or remove the lines above the header"
+        )
     if any(re.search(r"\w", line) and not re.match(r"\W*sep=", line) for line in above):  # sep= is Excel's
         warn(f"the header is line {header.line}; the text above it is not imported")
     yield b"\n" * len(above)
@@ -129,6 +138,16 @@ class _Header(NamedTuple):
     """The cells, with the names that pandas gives the first columns if they have none."""
 
 
+def _readings(number: int, line: str) -> Iterator[_Header]:
+    """The line as a header, once for each delimiter that it has."""
+    for mark in filter(line.__contains__, _DELIMITERS):
+        cells = next(csv.reader([line], delimiter=mark, skipinitialspace=True))
+        is_cut, cells = cells[-1].endswith(("\r", "\n")), [cell.strip() for cell in cells]
+        names = [f"Unnamed: {at}" for at, _ in enumerate(takewhile(not_, cells))]
+        is_padded = line.count(f"{mark} ") >= len(cells) - 1
+        yield _Header(number, mark, is_padded, is_cut, cells, names + cells[len(names) :])
+
+
 def _find_header(lines: Iterator[str], wanted: Collection[str]) -> _Header:
     """The first line with the wanted columns, which determines the delimiter, or else the first with them
     in another letter case. Without one, it is the first of the most common shape, for an error to list."""
@@ -137,15 +156,10 @@ def _find_header(lines: Iterator[str], wanted: Collection[str]) -> _Header:
         size, start = size + len(line), line.encode().strip(_BLANK)
         if size > _SEARCHED_MAX or (start and _JSON_START.match(start)):
             break
-        for mark in filter(line.__contains__, ",;\t|"):
-            cells = next(csv.reader([line], delimiter=mark, skipinitialspace=True))
-            is_cut, cells = cells[-1].endswith(("\r", "\n")), [cell.strip() for cell in cells]
-            names = [f"Unnamed: {at}" for at, _ in enumerate(takewhile(not_, cells))]
-            names += cells[len(names) :]
-            is_padded = line.count(f"{mark} ") >= len(cells) - 1
-            rows.append(_Header(number, mark, is_padded, is_cut, cells, names))
-            if {*wanted} <= {*names}:
-                return rows[-1]
+        for row in _readings(number, line):
+            if {*wanted} <= {*row.names}:
+                return row
+            rows.append(row)
     for row in rows:
         if {*map(str.lower, wanted)} <= {*(lower := [name.lower() for name in row.names])}:
             known = {"", *KEYS, *map(str.lower, wanted)}
@@ -158,17 +172,55 @@ def _find_header(lines: Iterator[str], wanted: Collection[str]) -> _Header:
     if max(shapes.values(), default=0) < 2:
         raise InvalidRequest(
             "the input does not begin with a JSON object, and is no table with the columns"
-            f" {' and '.join(map(repr, wanted))}, separated by commas, semicolons, tabs or |"
+            f" {_listed(wanted)}, separated by commas, semicolons, tabs or |"
         )
     return max(rows, key=lambda row: (shapes[row.delimiter, len(row.cells)], len(row.cells)))
 
 
+def _first_row_in(above: list[str], header: _Header, columns: Columns) -> int:
+    """The number of the first line above the header that is part of a table, and so no title; 0 if none.
+
+    Such a line is an earlier header with some of the same names, or fits the header as a row, or has the
+    same shape as another line. In a title, a space follows each comma.
+    """
+    names = {cell.lower() for cell in header.cells if cell}
+    naming = _positions(columns.naming, header)
+    first_of_shape: dict[tuple[str, int], int] = {}
+    for row in chain.from_iterable(starmap(_readings, enumerate(above, 1))):
+        values, shape = [cell.lower() for cell in row.cells if cell], (row.delimiter, len(row.cells))
+        if len(names.intersection(values)) > 1 and any(map(str.strip, above[row.line :])):
+            return row.line
+        if row.is_padded and not header.is_padded:
+            continue
+        is_long = len(values) > _SETTING_CELLS
+        fits = shape == (header.delimiter, len(header.cells)) and all(row.cells[at] for at in naming)
+        if fits and (is_long or 2 * len(values) > len(row.cells)):
+            return row.line
+        if is_long and first_of_shape.setdefault(shape, row.line) != row.line:
+            return first_of_shape[shape]
+    return 0
+
+
+def _positions(names: Collection[str], header: _Header) -> list[int]:
+    """Where the header has these columns."""
+    spellings = {spelled(name, header.names) for name in names}
+    return [at for at, name in enumerate(header.names) if name in spellings]
+
+
+def _listed(names: Collection[str]) -> str:
+    return " and ".join(map(repr, names))
+
+
 class _Table:
-    """Converts the rows under one header."""
+    """Converts the rows under the first header, and under later ones with the same names."""
 
     def __init__(self, header: _Header, columns: Columns, warn: Callable[[str], object]) -> None:
         self._header, self._warn = header.cells, warn
         self._lower_names = {cell.lower() for cell in header.cells if cell}
+        self._naming_at = _positions(columns.naming, header)
+        self._other_names = self._lower_names - {header.cells[at].lower() for at in self._naming_at}
+        self._order: list[int] = []
+        """Where the latest header has each column of the first one. Empty if their orders are equal."""
         self._index = header.names[: len([*takewhile(not_, header.cells)])]
         self._names = [cell and name for cell, name in zip(header.cells, header.names, strict=True)]
         if twice := [name for name, count in Counter(self._names).items() if name and count > 1]:
@@ -181,8 +233,16 @@ class _Table:
     def object_of(self, cells: list[str]) -> bytes | None:
         """The row as a JSON object; empty for an empty row, and None for a repeated header."""
         stripped = list(map(str.strip, cells))
-        if not any(stripped) or stripped == self._header:
-            return None if any(stripped) else b""
+        if not any(stripped):
+            return b""
+        if self._is_header(stripped):
+            self._order = self._order_of(stripped)
+            return None
+        if self._order:
+            if len(cells) < len(self._order):
+                raise InvalidRequest(f"the row has too few cells, and may be cut off. {NO_EVENT}")
+            cells = [cells[at] for at in self._order] + cells[len(self._order) :]
+            stripped = list(map(str.strip, cells))
         row = dict(zip(self._names, cells, strict=False))
         if len(cells) != len(self._names) or "" in row:
             row.pop("", None)
@@ -198,19 +258,31 @@ class _Table:
             raise InvalidRequest(
                 f"the row lacks a name in {' or '.join(map(repr, self._naming))}. {NO_EVENT}"
             )
-        if naming and naming[-1].lower() in self._lower_names:
-            self._check_no_header(stripped)
         if "data" not in row:
             return _encode(row)
         given = ((name, cell) for name, cell in row.items() if cell or name not in _OPTIONAL)
         return _encode({name: cell if name in self._wanted else _typed(name, cell) for name, cell in given})
 
-    def _check_no_header(self, cells: list[str]) -> None:
-        """Raise `InvalidRequest` if the row has most of the header's names, in any order or letter case."""
-        if 2 * len(self._lower_names.intersection(map(str.lower, cells))) > len(self._lower_names):
+    def _is_header(self, cells: list[str]) -> bool:
+        """Whether the row has most of the header's names, in any order or letter case. A survey's row
+        repeats the names of its ticked columns, so the stream or type must be a name, or all the rest."""
+        found = self._lower_names.intersection(map(str.lower, cells))
+        return 2 * len(found) > len(self._lower_names) and (
+            found >= self._other_names
+            or any(cells[at].lower() in found for at in self._naming_at if at < len(cells))
+        )
+
+    def _order_of(self, header: list[str]) -> list[int]:
+        """The `_order` for a later header. Raises `InvalidRequest` if that has other columns."""
+        first, later = [*map(str.lower, self._header)], [*map(str.lower, header)]
+        is_distinct = len(self._lower_names) == len(first)  # or the names would not identify the columns
+        if header == self._header or (later == first and len(self._lower_names) == sum(map(bool, first))):
+            return []
+        if not is_distinct or sorted(later) != sorted(first):
             raise InvalidRequest(
                 "the row is a header that differs from the first: import each file separately"
             )
+        return [*map(later.index, first)]
 
     def _nameless(self, cells: list[str]) -> Iterator[tuple[str, str]]:
         """The index without row numbers. Raises `InvalidRequest` for other values without a name."""

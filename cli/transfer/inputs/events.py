@@ -108,7 +108,7 @@ class EventReader:
     - `warn` is called once for each kind of input that may be stored otherwise than the user expects.
     - `names` maps another program's fields to those of an event. Without it, no field is renamed.
     - With `dates_exports`, an export's events carry their times even without `keep_times`, for sorting.
-    - With `unordered`, a stream's versions may decrease.
+    - With `unordered`, a stream's versions may decrease or repeat.
     - `under` is the value of `--events`, and `id_field` that of `--id`.
     - `schema_version` and `version_field` are the values of `--schema-version`.
     """
@@ -348,13 +348,20 @@ class EventReader:
             )
 
     def _check_order(self, parsed: Stored) -> None:
-        """Reject a row whose version is below that of its stream's previous row."""
+        """Reject a row whose version is below that of its stream's previous row. An equal version needs an
+        id, which shows whether the row is another event."""
         if self._last_versions is None:
             return
         if parsed.version < (previous := self._last_versions.get(parsed.stream, 0)):
             raise InvalidRequest(
                 f"version {parsed.version} of {parsed.stream!r} follows version {previous}. Sort the input"
-                " by version, or pass --unordered to store the events in the order of the input"
+                " by version and remove repeated rows, or pass --unordered to store every row in the order"
+                " of the input"
+            )
+        if parsed.version == previous and self.id_source == IdSource.DERIVED:
+            raise InvalidRequest(
+                f"version {previous} of {parsed.stream!r} occurs twice, as in joined files that overlap."
+                " Remove the repeated row, or pass --unordered if the rows are different events"
             )
         self._last_versions[parsed.stream] = parsed.version
 

@@ -55,13 +55,13 @@ def test_a_row_is_passed_on_before_the_next_one_arrives():
     assert any(b"Paid" in text for text in converted(blocks()))
 
 
-def test_the_search_for_the_header_parses_each_line_once(monkeypatch):
+def test_the_search_for_the_header_does_not_start_again_with_each_block(monkeypatch):
     readers, reader = [], csv.reader
     monkeypatch.setattr(csv, "reader", lambda *given, **named: readers.append(1) or reader(*given, **named))
     text = b"a title, and more\r\n" * 100 + PLAIN.encode()
     lines = b"".join(converted(text[at : at + 3] for at in range(0, len(text), 3))).splitlines()
     assert [json.loads(line) for line in lines[101:] if line] == ROWS
-    assert len(readers) == 102  # the titles, the header, and the reader of all rows
+    assert len(readers) == 202  # the titles in two searches, the header, and the reader of all rows
 
 
 @pytest.mark.parametrize("endless", [b"x" * 100, b"x\n" * 50])
@@ -162,3 +162,57 @@ def test_a_row_of_totals_or_units_is_named_as_the_cause(cli, row, times):
 def test_a_table_that_pandas_has_saved_twice_keeps_its_first_index(cli):
     assert cli.load(b",Unnamed: 0,order,event\n0,5,s,T\n", *OPTIONS)[0] == 0
     assert cli.data() == [{"Unnamed: 0": "5", "order": "s", "event": "T"}]
+
+
+LATER_TABLE = "no,order,event,sum\n3,s,T,5\n"
+
+
+@pytest.mark.parametrize("load", ["load", "pipe"])
+@pytest.mark.parametrize(
+    "above",
+    [
+        "no,order_no,event,sum\n1,s,T,5\n",
+        "no,Order,Event,sum\n1,s,T,5\n",
+        "no, order_no, event\n1, s, T\n",
+        "Nr;Auftrag;Art\n1;s;T\n",
+        "1,s,T,\n",
+    ],
+    ids=["renamed", "letter case", "padded", "translated", "no header"],
+)
+def test_rows_above_the_header_are_not_dropped(cli, load, above):
+    status, printed = getattr(cli, load)(f"Orders\n{above}{LATER_TABLE}".encode(), *OPTIONS)
+    assert (status, "line 2" in printed, cli.events()) == (1, True, []), printed
+
+
+@pytest.mark.parametrize(
+    "above",
+    [
+        "Orders, Monday, March 4, 2024\nBy Ann, Bob, Cy, Di\n",
+        "Order,all,,\nPeriod,March,,\n",
+        "Order:;all\nPeriod:;March\n",
+        "Report|March|EUR\n",
+    ],
+)
+def test_a_title_or_a_list_of_settings_above_the_header_is_no_table(cli, above):
+    assert (cli.load((above + LATER_TABLE).encode(), *OPTIONS)[0], len(cli.events())) == (0, 1)
+
+
+@pytest.mark.parametrize("header", ["no,order_no,event,sum", "no,order,kind,sum", "no,a,b,sum,order,c"])
+def test_a_later_header_with_a_renamed_column_is_no_event(cli, header):
+    status, printed = cli.load(f"{LATER_TABLE}{header}\n4,s,T,5\n".encode(), *OPTIONS)
+    assert (status, "line 3" in printed, cli.events()) == (1, True, []), printed
+
+
+@pytest.mark.parametrize("later", ["No,Order,Event,Sum\n4,s,U,6\n", "event,sum,order,no\nU,6,s,4\n"])
+def test_a_later_header_can_have_another_order_or_letter_case(cli, later):
+    text = LATER_TABLE + later + LATER_TABLE.replace("3", "5")
+    assert cli.load(text.encode(), *OPTIONS, "--id", "no") == (0, "3 events imported\n")
+    assert cli.data()[1] == {"no": "4", "order": "s", "event": "U", "sum": "6"}
+    assert [data["no"] for data in cli.data()] == ["3", "4", "5"]
+    status, printed = cli.load(f"{LATER_TABLE}{later}U,7\n".encode(), *OPTIONS, "--id", "no")
+    assert (status, "line 5" in printed) == (1, True)
+
+
+def test_a_row_that_repeats_the_names_of_its_ticked_columns_is_no_header(cli):
+    text = b"no,order,event,red,green,blue,black\n1,s,T,red,green,blue,black\n"
+    assert cli.load(text, *OPTIONS) == (0, "1 event imported\n")

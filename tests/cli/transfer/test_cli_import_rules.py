@@ -310,6 +310,19 @@ def test_decreasing_versions_need_a_choice(cli):
     assert (cli.load(text, "--unordered")[0], cli.data()) == (0, ["b", "a"])
 
 
+@pytest.mark.parametrize("second", [2, "edited"])
+def test_a_version_that_repeats_without_an_id_needs_a_choice(cli, second):
+    rows = [event(1, version=1), event(2, version=2), event(second, version=2), event(3, version=3)]
+    printed = refused(cli, lines(*rows))
+    assert ("line 3" in printed, "--unordered" in printed) == (True, True)
+    assert (cli.load(lines(*rows), "--unordered")[0], cli.data()) == (0, [1, 2, second, 3])
+
+
+def test_rows_with_ids_can_share_a_version(cli):
+    rows = [event(number, version=1, id=str(UUID(int=number))) for number in (1, 2, 2)]
+    assert (cli.load(lines(*rows))[0], cli.data()) == (0, [1, 2])
+
+
 @pytest.mark.parametrize("choice", ["--keep-times", "--new-times"])
 def test_a_timestamp_needs_a_choice(cli, choice):
     cli.file.write_bytes(days(1))
@@ -446,7 +459,7 @@ def test_concatenated_tables_with_ids_are_merged(cli):
     assert (cli.pipe(table("1,s,T") + table("1,s,T", "2,s,T"), *BY_NUMBER)[0], len(cli.events())) == (0, 2)
 
 
-@pytest.mark.parametrize("header", ["No,Who,What", "who,no,what", "what,who,no", "nr,who,what"])
+@pytest.mark.parametrize("header", ["Nr,Who,What", "who,nr,what", "no,who,kind", "no,name,what"])
 def test_a_second_header_that_differs_is_no_row(cli, header):
     printed = refused(cli, table("1,s,T") + table("2,s,T", header=header), *BY_NUMBER)
     assert ("line 3" in printed, "header" in printed) == (True, True)
