@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Generator, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -23,8 +23,8 @@ _GAP = re.compile(rb"(?:[ \t\r\n]++|\xef\xbb\xbf)*+")
 _UNFINISHED_GAP = (b"", b"\xef", b"\xef\xbb")
 _STRAY = re.compile(rb"[ \t]*+[^\r\n{\[\xef]")
 """Text after an object that begins no other, as after a surplus closing brace."""
-_EMPTY_ARRAYS_MAX = 50_000
-"""The limit for arrays without a record in a row, which ends an endless input of them."""
+_DEPTH_MAX = 20
+"""How many arrays and objects in each other the splitter enters, besides those of the path."""
 _DELETION = b'{"deletion":{'
 DELETION_BYTES_MAX = 256 << 20
 """The limit for a deletion line of an export. It lists all erased ranges of a stream, and many appends
@@ -58,17 +58,41 @@ class Record(NamedTuple):
     place: Place
 
 
+class Surroundings(Protocol):
+    """Sees the objects around the arrays of records, and may change or delay the records."""
+
+    def enter(self, prefix: str) -> None:
+        """An object begins, whose keys have this prefix in the document."""
+
+    def add_member(self, key: str, raw: bytes) -> bool:
+        """The object has this key besides that of the path. Returns whether the value is used."""
+
+    def add_record(self, record: Record) -> None: ...
+
+    def leave(self) -> None: ...
+
+    def ready(self) -> Iterator[Record]:
+        """Remove and yield the records that need no more of the document."""
+
+
+class Under(NamedTuple):
+    """Where each document has its array of records."""
+
+    path: str
+    surroundings: Surroundings
+
+
 type _Step[T] = Generator[Record | None, None, T]
 """A part of the splitter. It yields records, and None when it needs more text."""
 
 
 class Splitter:
     """Splits UTF-8 text into records of at most `bytes_max` bytes, except lines of an export. With `under`,
-    the records are the items of the array at that path in each document. `line` is the line that the
+    the records are the items of an array in each document. `line` is the line that the
     splitter has reached, and `is_blank` says that it has seen only white space."""
 
     def __init__(
-        self, bytes_max: int, under: str | None = None, warn: Callable[[str], object] = lambda _: None
+        self, bytes_max: int, under: Under | None = None, warn: Callable[[str], object] = lambda _: None
     ) -> None:
         self.line, self.is_blank = 1, True
         self._bytes_max, self._under, self._warn = bytes_max, under, warn
@@ -76,7 +100,6 @@ class Splitter:
         self._arrived: list[bytes] = []
         self._awaited = 0
         """How many bytes must arrive before an unfinished value is parsed again, unless a line ends."""
-        self._empty_arrays = 0
         self._has_ended = self._is_in_document = self._has_warned = False
         self._steps = self._documents()
 
@@ -102,7 +125,7 @@ class Splitter:
         while byte := (yield from self._peek()):
             self.is_blank, self._is_in_document = False, True
             if self._under is not None:
-                yield from self._search(self._under)
+                yield from self._search(self._under, self._under.path)
             elif byte == b"[":
                 yield from self._each(b"]", self._record)
             else:
@@ -116,43 +139,78 @@ class Splitter:
         text = yield from self._value(place)
         if not item and _STRAY.match(self._text, self._at):
             raise InvalidRequest(f"{place} has text after the end of its object: {self._excerpt()}")
-        self._empty_arrays = 0
-        yield Record(text, place)
+        if self._under is None:
+            yield Record(text, place)
+        else:
+            self._under.surroundings.add_record(Record(text, place))
+            yield from self._under.surroundings.ready()
 
-    def _search(self, path: str, array_depth: int = 0) -> _Step[None]:
+    def _search(self, under: Under, path: str, array_depth: int = 0) -> _Step[None]:
         """Read an object that has the rest of the path, or an array of such objects."""
         others, is_found = list[str](), False
 
         def member(_: int) -> _Step[None]:
             nonlocal is_found
-            if not self._text.startswith(b'"', self._at):
-                raise self._error(f"expected a key in quotation marks, not {self._excerpt()}")
-            key = json.loads((yield from self._value(Place(self.line))).decode(errors="replace"))
-            yield from self._punctuation(b":", "a colon")
+            key = yield from self._key()
             if key != path and not path.startswith(f"{key}."):
-                others[20:] = [repr(key[:40])]
-                yield from self._value(Place(self.line))
+                if not (yield from self._other_member(under.surroundings, key)):
+                    others[20:] = [repr(key[:40])]
                 return
             is_found = True
             if key != path:
-                yield from self._search(path[len(key) + 1 :])
+                yield from self._search(under, path[len(key) + 1 :])
             elif self._text.startswith(b"[", self._at):
                 yield from self._each(b"]", self._record)
             elif (yield from self._value(Place(self.line))) != b"null":  # Go writes an empty list as null
-                raise self._error(f"--events needs an array, but {self._under!r} is none")
+                raise self._error(f"--events needs an array, but {under.path!r} is none")
 
-        if self._text.startswith(b"[", self._at) and array_depth < 20:
-            yield from self._each(b"]", lambda _: self._search(path, array_depth + 1))
+        if self._text.startswith(b"[", self._at) and array_depth < _DEPTH_MAX:
+            yield from self._each(b"]", lambda _: self._search(under, path, array_depth + 1))
             return
         if self._text.startswith(b"{", self._at):
+            under.surroundings.enter(under.path.removesuffix(path))
             yield from self._each(b"}", member)
+            under.surroundings.leave()
         if not is_found:
-            raise self._error(
-                f"--events needs an object with the key {path!r}, not the keys [{', '.join(others)}]"
-            )
+            has = f", not the keys [{', '.join(others)}]" if others else ""
+            raise self._error(f"--events needs an object with the key {path!r}{has}")
+        yield from under.surroundings.ready()
         if others and not self._has_warned:
             self._has_warned = True
-            self._warn(f"only {self._under!r} is imported, and no other key, such as {', '.join(others)}")
+            self._warn(f"only {under.path!r} is imported, without keys such as {', '.join(others)}")
+
+    def _key(self) -> _Step[str]:
+        """Pass over a key and its colon."""
+        if not self._text.startswith(b'"', self._at):
+            raise self._error(f"expected a key in quotation marks, not {self._excerpt()}")
+        key: str = json.loads((yield from self._value(Place(self.line))).decode(errors="replace"))
+        yield from self._punctuation(b":", "a colon")
+        return key
+
+    def _other_member(self, surroundings: Surroundings, key: str) -> _Step[bool]:
+        """Pass over the value of a key that is not on the path, and return whether it is used."""
+        raw = yield from self._other_value()
+        try:
+            return surroundings.add_member(key, raw)
+        except InvalidRequest as error:
+            raise self._error(error.message) from None
+
+    def _other_value(self, depth: int = 0) -> _Step[bytes]:
+        """Like `_value`, but an array or an object can have any size. A large one is returned as empty."""
+
+        def part(_: int) -> _Step[None]:
+            if closing == b"}":
+                yield from self._key()
+            yield from self._other_value(depth + 1)
+
+        closing = {b"[": b"]", b"{": b"}"}.get(self._text[self._at : self._at + 1])
+        try:
+            return (yield from self._value(Place(self.line)))
+        except TooLarge:
+            if closing is None or depth >= _DEPTH_MAX:
+                raise
+        yield from self._each(closing, part)
+        return b""
 
     def _each(self, closing: bytes, read: Callable[[int], _Step[None]]) -> _Step[None]:
         """Pass over an array or an object, and let `read` take each of its parts, numbered from 1."""
@@ -164,9 +222,6 @@ class Splitter:
                 raise self._error("the input is cut off")
             yield from read(number := number + 1)
         self._at += 1
-        self._empty_arrays += not number
-        if self._empty_arrays > _EMPTY_ARRAYS_MAX:
-            raise self._error(f"the input has more than {_EMPTY_ARRAYS_MAX:,} empty arrays in a row")
 
     def _punctuation(self, mark: bytes, expected: str) -> _Step[None]:
         """Pass over a comma or a colon, up to the value that must follow."""
@@ -238,7 +293,8 @@ class Splitter:
                 message = f"{place} is too large: a deletion can have at most {DELETION_BYTES_MAX:,} bytes"
                 raise TooLarge(message, limit=DELETION_BYTES_MAX)
         elif size > 2 * self._bytes_max or not _EXPORTED.match(self._text, self._at):
-            raise self._too_large(str(place), ". If it has an array of events, name its key with --events")
+            advice = "" if self._under else ". If it has an array of events, name its key with --events"
+            raise self._too_large(str(place), advice)
 
     def _too_large(self, what: str, advice: str) -> TooLarge:
         return TooLarge(

@@ -366,6 +366,5 @@ def test_foreign_json_lists_the_fields_that_the_options_need(cli, foreign, optio
     assert [one.type for one in cli.events()] == ["T"]
 
 
-def test_endless_empty_arrays_are_rejected(cli):
-    status, printed = cli.load(b"[]\n" * 200_001)
-    assert (status, "empty arrays" in printed) == (1, True)
+def test_any_number_of_empty_arrays_can_precede_an_event(cli):
+    assert cli.load(b"[]\n" * 50_001 + lines(event(1))) == (0, "1 event imported\n")

@@ -4,6 +4,7 @@ Modules, in the order in which the text passes them
     reading        combines the others as the options say
     source         reads a file or a pipe as text, with bounded read-ahead
     csv_rows       converts CSV to JSON
+    beside         gives the events of an array the fields beside it
     foreign        finds the stream, type and time in other programs' objects
     times          reads a row's time
     events         makes an event of each object, and derives its id

@@ -23,6 +23,7 @@ _OPTIONS = (
     " inputs can overlap this one. --time keeps the times of a field."
 )
 _ARRAYS = " If an array has the events, name it with --events first."
+_BESIDE = " --stream, --type and --time can also name a field beside the array."
 
 
 def field_list(first: Fields, records: Iterable[Record], under: str | None) -> str:
@@ -48,7 +49,7 @@ def field_list(first: Fields, records: Iterable[Record], under: str | None) -> s
     if len(values) > _FIELDS_MAX:
         lines.append(f"  and {pluralize(len(values) - _FIELDS_MAX, 'other field')}")
     heading = f"The fields of the first {pluralize(len(rows) or 1, 'row')} are:"
-    return "\n".join([heading, *lines, _OPTIONS + _ARRAYS * bool(arrays)])
+    return "\n".join([heading, *lines, _OPTIONS + _ARRAYS * bool(arrays) + _BESIDE * bool(arrays or under)])
 
 
 def _values_in(fields: Fields, prefix: str, depth: int = 1) -> Iterator[tuple[str, bytes]]:

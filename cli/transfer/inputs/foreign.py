@@ -24,17 +24,27 @@ class FieldMissing(InvalidRequest):
 class FieldNames:
     """Maps objects to the keys that `import` knows. With `--stream order.id --time at`, `paths` is
     `{"stream": "order.id", "timestamp": "at"}`. It can also have `type`, `date` and `schema_version`. Every
-    object must have all these fields, except the schema version. `stream` is `--stream-name`.
+    object must have all these fields, except the schema version. `stream` is `--stream-name`, and
+    `has_times` is `--keep-times`.
 
     The first object decides how all are read. If its other keys are those of an event, they keep their
     meaning. Otherwise the whole object is the event's data, so nothing is dropped.
     """
 
     def __init__(
-        self, paths: Mapping[str, str], time_format: str | None = None, stream: str | None = None
+        self,
+        paths: Mapping[str, str],
+        time_format: str | None = None,
+        stream: str | None = None,
+        *,
+        has_times: bool = False,
     ) -> None:
         defaults = {"type": "type"} if stream else {"stream": "stream", "type": "type"}
         self.paths = {**defaults, **paths}
+        self.given_paths = tuple(paths.values())
+        """Those that options name. `paths` also has defaults, and takes the first object's letter case."""
+        if has_times:
+            self.paths.setdefault("timestamp", "timestamp")
         self._constants = {"stream": json.dumps(stream, ensure_ascii=False).encode()} if stream else {}
         self._time_format = time_format
         check_format(time_format or "")

@@ -13,8 +13,9 @@ from typing import NamedTuple
 
 import click
 
-from allsource.cli.event_text.records import Splitter
+from allsource.cli.event_text.records import Splitter, Under
 from allsource.cli.event_text.schema_versions import given_version
+from allsource.cli.transfer.inputs.beside import FieldsBeside
 from allsource.cli.transfer.inputs.csv_rows import Columns, as_json
 from allsource.cli.transfer.inputs.events import EventReader
 from allsource.cli.transfer.inputs.foreign import FieldNames
@@ -67,9 +68,7 @@ class FieldOptions(NamedTuple):
             return None
         if self.version_field is not None:
             paths["schema_version"] = self.version_field
-        if has_times:
-            paths.setdefault("timestamp", "timestamp")
-        return FieldNames(paths, self.time_format, self.stream_name)
+        return FieldNames(paths, self.time_format, self.stream_name, has_times=has_times)
 
 
 @dataclass(frozen=True)
@@ -104,7 +103,12 @@ class Reading:
         return as_json(blocks, Columns(wanted, naming), bytes_max, warn, partial(insort, self.header_lines))
 
     def splitter(self, bytes_max: int, warn: Callable[[str], object] = lambda _: None) -> Splitter:
-        return Splitter(bytes_max, self.under, warn)
+        if self.under is None:
+            return Splitter(bytes_max, None, warn)
+        # The field of `--id` is not among these, because the events of an array would share one id.
+        paths = self.names.given_paths if self.names else ("stream", "type")
+        beside = FieldsBeside([*paths, *filter(None, [self.version_field])], has_options=bool(self.names))
+        return Splitter(bytes_max, Under(self.under, beside), warn)
 
     def reader(self, warn: Callable[[str], object] = lambda _: None, **flags: bool) -> EventReader:
         return EventReader(

@@ -7,10 +7,10 @@ import shlex
 
 import pytest
 
-from allsource.cli.event_text.records import Splitter
 from allsource.cli.transfer import progress
 from allsource.cli.transfer.importer import checked_rows
 from allsource.cli.transfer.inputs.id_field import field_id
+from allsource.cli.transfer.inputs.reading import Reading
 from allsource.storage.model.errors import InvalidRequest
 from tests.support.imports import NAMED, cli, event, lines, refused
 
@@ -68,7 +68,7 @@ def test_a_number_is_a_type_with_the_same_id_as_in_a_table(cli):
 
 def test_nesting_is_limited_in_a_skipped_key():
     with pytest.raises(InvalidRequest, match="nested too deeply"):
-        list(Splitter(1 << 24, "events").feed(b'{"a":' + b"[" * (1 << 20)))
+        list(Reading(under="events").splitter(1 << 24).feed(b'{"a":' + b"[" * (1 << 20)))
 
 
 @pytest.mark.parametrize("options", [(), ("--sort",)])

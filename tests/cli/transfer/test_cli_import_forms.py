@@ -5,10 +5,11 @@ import json
 
 import pytest
 
-from allsource.cli.event_text.records import Splitter
 from allsource.cli.transfer.importer import importing
+from allsource.cli.transfer.inputs import beside
+from allsource.cli.transfer.inputs.reading import Reading
 from allsource.client import InvalidRequest
-from tests.support.imports import cli, event, lines
+from tests.support.imports import cli, event, lines, refused
 
 __all__ = ["cli"]
 
@@ -27,7 +28,7 @@ DOCUMENTS = {
 @pytest.mark.parametrize("size", [1, 2, 7, 1000])
 @pytest.mark.parametrize("path", DOCUMENTS)
 def test_the_items_under_a_key_are_the_records(path, size):
-    text, splitter = DOCUMENTS[path].encode(), Splitter(1000, path)
+    text, splitter = DOCUMENTS[path].encode(), Reading(under=path).splitter(1000)
     blocks = [text[at : at + size] for at in range(0, len(text) + size, size)]
     records = [record for block in blocks for record in splitter.feed(block, last=not block)]
     assert [json.loads(record.text) for record in records] == ITEMS
@@ -38,14 +39,81 @@ def test_every_cut_of_a_document_is_rejected():
     text = DOCUMENTS["events"].encode()
     for end in range(1, len(text)):
         with pytest.raises(InvalidRequest):
-            list(Splitter(1000, "events").feed(text[:end], last=True))
+            list(Reading(under="events").splitter(1000).feed(text[:end], last=True))
 
 
 def test_a_document_can_be_larger_than_a_record():
-    splitter = Splitter(100, "events")
+    splitter = Reading(under="events").splitter(100)
     assert not list(splitter.feed(b'{"events": ['))
     for _ in range(100):
         assert [record.text for record in splitter.feed(b'{"a": 1},')] == [b'{"a": 1}']
+
+
+@pytest.mark.parametrize("size", [7, 100_000])
+def test_another_key_can_be_larger_than_a_record(size):
+    text = lines({"included": {"users": [{"name": "x" * 50}] * 50}, "events": [event(1)], "n": [1] * 99})
+    splitter = Reading(under="events").splitter(100)
+    blocks = [text[at : at + size] for at in range(0, len(text) + size, size)]
+    records = [record for block in blocks for record in splitter.feed(block, last=not block)]
+    assert [json.loads(record.text) for record in records] == [event(1)]
+
+
+VISITS = [{"article": 1, "type": "Viewed"}, {"article": 2, "type": "Bought"}]
+BY_SESSION = ("--events", "events", "--stream", "session")
+
+
+@pytest.mark.parametrize("load", ["load", "pipe"])
+@pytest.mark.parametrize("is_array", [False, True])
+def test_a_field_before_or_after_the_array_serves_each_of_its_events(cli, load, is_array):
+    documents = [{"session": 1, "events": VISITS}, {"events": VISITS, "session": 2}, {"events": []}]
+    text = json.dumps(documents, indent=1).encode() if is_array else lines(*documents)
+    assert getattr(cli, load)(text, *BY_SESSION) == (0, "4 events imported\n")
+    for session in (1, 2):
+        assert cli.data(str(session)) == [visit | {"session": session} for visit in VISITS]
+    assert cli.load(text, *BY_SESSION) == (0, "0 events imported, 4 were there already\n")
+
+
+def test_an_event_gets_no_field_of_another_document_and_no_shared_id(cli):
+    text = lines({"session": "s", "no": 1, "events": VISITS}, {"events": VISITS})
+    assert "line 2" in refused(cli, text, *BY_SESSION)
+    assert "--id is missing" in refused(cli, text, *BY_SESSION, "--id", "no")
+
+
+def test_a_field_beside_the_array_that_no_option_names_is_not_the_type(cli):
+    text = lines({"type": "page", "session": "s", "events": [{"kind": "Viewed"}]})
+    assert "kind" in refused(cli, text, *BY_SESSION)
+
+
+@pytest.mark.parametrize(
+    ("path", "streams"),
+    [("id", ["own", "run", "page"]), ("runs.id", ["run", "run"]), ("User.id", ["ann"] * 3)],
+)
+def test_the_nearest_field_serves_an_event(cli, path, streams):
+    runs = [{"events": [{"id": "own"}, {}], "id": "run"}, {"events": [{"n": 1}]}][: len(streams) - 1]
+    text = lines({"id": "page", "runs": runs, "User": {"id": "ann"}, "type": "T"})
+    assert cli.load(text, "--events", "runs.events", "--stream", path, "--type=type")[0] == 0
+    assert [each.stream for name in dict.fromkeys(streams) for each in cli.events(name)] == streams
+
+
+def test_a_time_and_a_schema_version_can_be_beside_the_array(cli):
+    text = lines(*({"session": "s", "events": VISITS, "at": f"2024-03-0{n}", "v": n} for n in (3, 2)))
+    assert cli.load(text, *BY_SESSION, "--time", "at", "--sort", "--schema-version", "v")[0] == 0
+    found = [(each.timestamp.day, json.loads(each.metadata)["schema_version"]) for each in cli.events()]
+    assert found == [(2, 2), (2, 2), (3, 3), (3, 3)]
+
+
+def test_plain_events_need_no_option_for_the_stream_beside_them(cli):
+    text = lines({"stream": "s", "events": [{"type": "T", "data": 1}, event(2, "t")]})
+    assert (cli.load(text, "--events", "events")[0], cli.data(), cli.data("t")) == (0, [1], [2])
+
+
+def test_events_wait_for_a_field_in_bounded_memory(cli, monkeypatch):
+    monkeypatch.setattr(beside, "WAITING_BYTES_MAX", 1)
+    options = "--events", "page.events", "--stream", "session"
+    late = lines({"session": "t", "page": {"events": VISITS, "session": "s"}})
+    assert "move it before" in refused(cli, late, *options)
+    assert cli.load(lines({"session": "s", "page": {"events": VISITS}}), *options)[0] == 0
+    assert len(cli.events()) == len(VISITS)
 
 
 def test_a_repeated_grown_or_piped_document_stores_each_event_once(cli):
