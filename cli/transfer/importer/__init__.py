@@ -16,6 +16,7 @@ Before the first write
     checked_rows     keeps the parsed rows for storing
     stored_rows      compares them with their streams
     row_rules        decides whether each is stored, deleted or new
+    verdict          decides on the whole input from that
     piped            holds the beginning of a pipe for that
     sorting          sorts the input by time
     reused_ids       finds the ids that an input has twice

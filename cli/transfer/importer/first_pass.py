@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import suppress
+from dataclasses import replace
 from io import BufferedReader
 
 from allsource.cli.event_text.records import Place, Record
@@ -16,6 +17,7 @@ from allsource.cli.transfer.importer.options import Options
 from allsource.cli.transfer.importer.piped import HeldPipe
 from allsource.cli.transfer.importer.report import warn
 from allsource.cli.transfer.importer.stored_rows import StoredRows
+from allsource.cli.transfer.importer.verdict import NeedsName
 from allsource.cli.transfer.inputs.events import EventReader
 from allsource.cli.transfer.inputs.reading import Reading
 from allsource.cli.transfer.progress import ProgressLine
@@ -35,7 +37,7 @@ class FirstPass:
         self.rows = CheckedRows(keep_times=options.keep_times)
         self.was_empty = False
         """Whether the cluster has never had an event."""
-        self.stored = StoredRows(options, reading.id_field, reading.header_lines)
+        self.stored = StoredRows(options, reading.id_field, reading.header_lines, reading.input_name)
         self.has_unchecked_rows = False
         """Whether a pipe may bring rows that `stored` must still compare."""
         self.unindexed: Set[Place] = frozenset()
@@ -60,6 +62,17 @@ class FirstPass:
     async def check_input(self, client: Client, batches: Batches, share: Callable[[int], float]) -> int:
         """Check the whole input without storing it. `share` converts a number of records to a fraction of
         the input. Returns about how many events it has; 0 if that is unknown."""
+        try:
+            return await self._check_input(client, batches, share)
+        except NeedsName as needed:
+            self._reading = reading = replace(self._reading, input_name=needed.name)
+        self.close()
+        self._reader.input_name = reading.input_name
+        self.rows = CheckedRows(keep_times=self._options.keep_times)
+        self.stored = StoredRows(self._options, reading.id_field, reading.header_lines, reading.input_name)
+        return await self._check_input(client, batches, share)
+
+    async def _check_input(self, client: Client, batches: Batches, share: Callable[[int], float]) -> int:
         destination, warnings = await destination_of(client), list[str]()
         newest, options = await newest_of(destination), self._options
         self.was_empty, self.stored.is_cluster_used = newest.is_unused, not newest.is_unused
@@ -81,6 +94,8 @@ class FirstPass:
         )
         await self._check_all(check, batches, share)
         check.check_version_field()
+        if not check.stopped_at_export:
+            self.stored.own_name = reader.own_name()
         await check.end(destination)
         self.unindexed = check.unindexed
         # Cached rows are not parsed again, so this pass supplies the count of repeats and the warnings.

@@ -143,14 +143,14 @@ class Import:
     async def _import(self, client: Client, file: BufferedReader) -> None:
         limits = await limits_of(client)
         bytes_max, self._reader.event_bytes_max = text_bytes_max(limits), limits.event_bytes_max
-        rows, is_blank = self._first_pass.rows, False
+        is_blank = False
         if self._sorted is not None:
             is_blank = await self._read_all(client, file, bytes_max)
             await self._check_sorted(client, self._sorted)
         elif _is_regular(file):
             await self._check_file(client, file, bytes_max)
 
-        if rows.is_available:  # the check has cached the parsed rows
+        if (rows := self._first_pass.rows).is_available:  # the check has cached the parsed rows
             await self._store_checked(client, rows)
         elif self._sorted is not None:
             for records in self._sorted.batches():

@@ -18,6 +18,7 @@ from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.importer.following_groups import handle_again_option
 from allsource.cli.transfer.importer.importing import Import
 from allsource.cli.transfer.importer.options import Index
+from allsource.cli.transfer.inputs.input_names import given_name
 from allsource.cli.transfer.inputs.reading import FieldOptions, Reading
 from allsource.client import InvalidRequest
 
@@ -41,7 +42,7 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 @click.option(
     "--again",
     is_flag=True,
-    help="Check every event, even in parts imported earlier. With --new-events, skip the stored rows.",
+    help="Check every event, even in parts imported earlier. With --new-events, continue an input.",
 )
 @click.option(
     "--partial", is_flag=True, help="Accept an export that was filtered, split or cut on purpose."
@@ -66,6 +67,11 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 @click.option("--assume-new", metavar="STREAM", multiple=True, help="Store them as new events.")
 @click.option(
     "--new-events", is_flag=True, help="Store rows although their stream may have them under other ids."
+)
+@click.option(
+    "--input-name",
+    metavar="NAME",
+    help="A name, such as a date, that tells this input's rows from equal ones. Implies --new-events.",
 )
 @click.option("--skip-edited", is_flag=True, help="Skip the rows whose ids are stored with other content.")
 @click.option("--skip-timers", is_flag=True, help="Do not set the file's pending timers.")
@@ -122,6 +128,7 @@ def load(
     keep_times: bool,
     sort: bool,
     new_times: bool,
+    input_name: str | None,
     **options: Any,
 ) -> int:
     """Import events from an export, other JSON, or CSV.
@@ -158,6 +165,10 @@ def load(
     given.check()
     if options["keep_ids"] and options["index"] == "first":
         raise click.UsageError("--keep-ids needs every id indexed: drop --index first")
+    if input_name is not None:
+        if not input_name:
+            raise click.UsageError("--input-name is empty")
+        options["new_events"] = True
     options["undelete"] |= options["unverified"]
     skip_deleted |= bool(options["assume_deleted"])
     keep_times = keep_times or sort or given.time is not None
@@ -173,6 +184,7 @@ def load(
             given.version,
             given.version_field,
             options.pop("id_field"),
+            given_name(input_name) if input_name else b"",
         ),
         **options,
     )

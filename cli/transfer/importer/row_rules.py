@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Literal, NamedTuple
 
 from allsource.cli.event_text.records import Place
@@ -36,10 +37,9 @@ _EDITED = (
 _WITHOUT_ID = (
     "this row has no id, and stream {stream!r} has events that may come from another input. The row may be"
     " one of them: inputs can overlap, and an edit or another option changes a row's derived id. Repeat the"
-    " options of any earlier import, or remove the rows that were imported before and pass --new-events,"
-    " or --id if a field identifies them"
+    " options of any earlier import, or remove the rows that were imported before and pass --new-events"
 )
-JOINED = (
+_JOINED = (
     "this row has no id and follows a repeated header, above which stream {stream!r} has rows too. Import"
     " each file separately, or pass --id, or pass --new-events if the files do not overlap"
 )
@@ -52,10 +52,10 @@ _ERASED = (
     "stream {stream!r} has erased events, and this row may be one of them with another type or id. Remove"
     " the row if so, and otherwise pass --new-events"
 )
-_SAME_BEGINNING = (
-    "this row has no id, and an earlier input began stream {stream!r} with an equal row. Pass --again to"
-    " skip such rows if they are the same events, as after an interruption. If they are new, give them ids"
-    " with --id, or a field that tells them apart"
+_NO_CONTINUATION = (
+    "this row has no id, and stream {stream!r} has an equal event from another input, so --again may store"
+    " it twice. Remove the rows that were imported before, and pass --input-name with a name that no other"
+    " input has had"
 )
 FOREVER = "stream {stream!r} was deleted forever, and takes no events. Pass --skip-deleted to skip its rows"
 _IN_DOUBT = (
@@ -144,10 +144,53 @@ class Loss:
     """How many of an export's next events belong to a deleted part, of which only the first id is known."""
 
 
+@dataclass(slots=True)
+class Beginning:
+    """The rows with derived ids that a stream has or had. They are the first such rows of the input."""
+
+    first: Row | None = None
+    last_id: bytes = b""
+    has_sequel: bool = False
+    """Whether an earlier input went on from the last of them with a row that this input lacks."""
+    is_all: bool = True
+    """Whether the stream has the input's last row with a derived id."""
+
+    @property
+    def is_fork(self) -> bool:
+        """Whether the two inputs go on with different rows."""
+        return self.has_sequel and not self.is_all
+
+    def reach(self, event_id: bytes) -> None:
+        """Note the next event of the stream that is a row of the input."""
+        self.last_id, self.has_sequel = event_id, False
+
+    def add(self, row: Row) -> None:
+        """Note a row that is present or deleted."""
+        if self.first is None and row.source == IdSource.DERIVED:
+            self.first = row
+
+
+class _ImportedKind(NamedTuple):
+    """What the rules distinguish among the events with computed ids."""
+
+    type: str
+    is_identified: bool
+    """Whether its id or its data shows its value of this `--id`."""
+
+
+class _ErasedKind(NamedTuple):
+    """What the rules distinguish among the erased events."""
+
+    type: str
+    has_computed_id: bool
+    has_same_field: bool
+    """Whether its id is from the field of this `--id`."""
+
+
 class StreamRules:
     """The rules for one stream. Each of its events from before the import goes to `check_present`, `hold`
-    or `count`. Each batch of rows then goes through `match`, `deleted` and `check_lost` if the stream has
-    a `loss`, `check_known` and `check_new`. These raise `StreamMismatch` if the user must choose."""
+    or `count`. For a batch of rows, `match` then returns the present ones, `deleted` the lost ones among
+    the others, and `check_missing` takes the rest. They raise `StreamMismatch` if the user must choose."""
 
     def __init__(
         self, stream: str, options: Options, id_field: str | None, types: Sequence[str], values: bytearray
@@ -156,19 +199,25 @@ class StreamRules:
         self.stream, self.options, self._id_field = stream, options, id_field
         self._types, self._values = types, values
         self.loss: Loss | None = None
+        self.beginning = Beginning()
         self.relies_on_field: Rejected | None = None
         """The error to raise unless the store shows, in any stream, that it knows this `--id`."""
         self._unmatched: dict[bytes, Held] = {}
         """By id, the held events that are none of the rows so far. No counter below includes a row."""
         self._copies: dict[bytes, bytes] = {}
         """The ids of the undeleted copies, by copy key."""
-        self._imported = Counter[tuple[str, bool]]()
-        """The events with computed ids, by type and by whether nothing shows their value of this `--id`."""
+        self._imported = Counter[_ImportedKind]()
         self._held_hashes = Counter[int]()
-        self._erased = Counter[tuple[str, bool, bool]]()
-        """The erased events, by type, by whether their ids are computed, and by whether from this field."""
+        self._erased = Counter[_ErasedKind]()
         self._has_same_ids = False
         """Whether an event has shown that an earlier import computed its ids like this one."""
+
+    @property
+    def is_repetition(self) -> bool:
+        """Whether an earlier input had exactly these rows. A lost or erased event may hide more."""
+        beginning = self.beginning
+        is_hidden = beginning.first is not None and (self.loss is not None or bool(+self._erased))
+        return beginning.is_all and not (beginning.has_sequel or is_hidden)
 
     def hold(self, event_id: bytes, held: Held) -> None:
         """Remember an event that may be a row of the input, or may equal one."""
@@ -184,14 +233,14 @@ class StreamRules:
         self._has_same_ids |= has_same_field
         if held.may_be_imported:
             is_identified = has_same_field or held.has_id_field or is_copy(event_id)
-            self._imported[held.type, not is_identified] += change
+            self._imported[_ImportedKind(held.type, is_identified)] += change
         if held.is_erased:
-            self._erased[held.type, is_derived(event_id), has_same_field] += change
+            self._erased[_ErasedKind(held.type, is_derived(event_id), has_same_field)] += change
 
     def match(self, rows: Iterable[Row]) -> dict[bytes, bool]:
         """The ids of the present rows, each with whether the stream has only an undeleted copy of it."""
         present: dict[bytes, bool] = {}
-        for row in rows if self._unmatched else ():
+        for row in rows:
             event_id = row.id
             if self._copies and event_id not in self._unmatched:
                 event_id = self._copies.get(copy_key(self.stream, row.id), row.id)
@@ -200,11 +249,14 @@ class StreamRules:
                 self.count(event_id, held, -1)
                 self.check_present(row, held)
                 present[row.id] = event_id != row.id
+            if row.source == IdSource.DERIVED:
+                self.beginning.is_all = held is not None
         return present
 
     def check_present(self, row: Row, held: Held) -> None:
         """Check that a row has the content of the event with its id."""
         self._has_same_ids = True
+        self.beginning.add(row)
         is_edited = held.contents and row.content and row.content not in held.contents
         if is_edited and not self.options.skip_edited:
             raise self.error(row, _EDITED)
@@ -235,6 +287,7 @@ class StreamRules:
                 loss.is_passed |= not is_undeleted and (is_exported or is_chained)
             elif rest_of_part or row.line <= imported_lines or (is_chained and at < last_known):
                 deleted.add(row.id)
+                self.beginning.add(row)
                 loss.erased.pop(row.id, None)
                 loss.unexplained -= 1
                 loss.is_passed |= is_exported
@@ -266,15 +319,35 @@ class StreamRules:
         if has_erased and len(in_doubt) > loss.unexplained and IdSource.EXPORT not in sources:
             raise self.error(in_doubt[0], _MAY_BE_ERASED)
         lost = in_doubt[: loss.unexplained]
+        self.beginning.add(lost[0])
         if self.options.undelete:  # they will be stored, and may have come back under other ids
-            self.check_new(lost)
+            self._check_not_unmatched(lost)
         loss.unexplained -= len(lost)
         return lost
 
-    def check_lost(self, rows: Iterable[Row], lost: Container[bytes]) -> None:
-        """Check that none of these missing rows is a lost event under another id. `lost` has those of
-        their `respelled` ids that belong to deleted events which the input lacks."""
-        erased = self.loss.erased if self.loss else {}
+    def check_missing(
+        self, rows: Callable[[], Iterable[Row]], lost: Container[bytes], is_joined: Callable[[int], bool]
+    ) -> None:
+        """Check that the rows which are neither present nor deleted are new. `lost` has those of their
+        `respelled` ids that belong to deleted events which the input lacks. `is_joined` says whether a line
+        is in a later one of the concatenated files that have this stream."""
+        if self.options.new_events:
+            if self.options.again and self.beginning.is_fork:
+                for row in islice(rows(), 1):
+                    if self._is_held(row):
+                        raise self.error(row, _NO_CONTINUATION)
+            return
+        if self.loss is not None:
+            self._check_not_lost(rows(), self.loss.erased, lost)
+        for row in rows():
+            if row.source == IdSource.DERIVED and is_joined(row.line):
+                raise self.error(row, _JOINED)
+        self._check_not_unmatched(rows())
+
+    def _check_not_lost(
+        self, rows: Iterable[Row], erased: dict[bytes, str], lost: Container[bytes]
+    ) -> None:
+        """Check that none of these missing rows is a lost event under another id."""
         types, hashes = set(erased.values()), set(map(hash, erased))
         for row in rows:
             if row.other_id in hashes or self._had_type(row, types, erased):
@@ -282,24 +355,18 @@ class StreamRules:
             if lost and any(id_ in lost for id_ in self.respelled(row)):
                 raise self.error(row, _OTHER_ID)
 
-    def check_known(self, rows: Iterable[Row]) -> None:
-        """Check present or deleted rows. If the user calls them new, a derived id proves nothing."""
-        if self.options.new_events and not self.options.again:
-            for row in rows:
-                if row.source == IdSource.DERIVED:
-                    raise self.error(row, _SAME_BEGINNING)
-
-    def check_new(self, rows: Iterable[Row]) -> None:
+    def _check_not_unmatched(self, rows: Iterable[Row]) -> None:
         """Check that none of these missing rows can be an unmatched event."""
         if self.options.new_events or not (self._unmatched or self._imported or self._erased):
             return
         imported, erased = +self._imported, +self._erased
-        has_other_ids = any(is_other and type_ in self._types for type_, is_other in imported)
+        has_other_ids = any(not kind.is_identified and kind.type in self._types for kind in imported)
         # An erased event has no data. Only an id from the same field shows which row it was.
-        erased_types = [type_ for type_, _, has_same_field in erased if has_same_field]
-        unknown = [] if self._has_same_ids else [is_computed for _, is_computed, _ in erased]
+        erased_types = [kind.type for kind in erased if kind.has_same_field]
+        unknown = [] if self._has_same_ids else list(erased)
+        has_unknown_import = any(kind.has_computed_id for kind in unknown)
         for row in rows:
-            is_stored = any(each and self._held_hashes[each] for each in row.hashes)
+            is_stored = self._is_held(row)
             if row.source == IdSource.DERIVED:
                 if imported or is_stored or unknown:
                     raise self.error(row, _WITHOUT_ID if imported or is_stored else _ERASED)
@@ -308,9 +375,13 @@ class StreamRules:
                 is_distinct = row.source == IdSource.FIELD or not is_derived(row.id)
                 if is_stored or (has_other_ids and is_distinct):
                     raise self.error(row, _OTHER_ID)
-                is_unknown = row.source == IdSource.FIELD and any(unknown)
+                is_unknown = row.source == IdSource.FIELD and has_unknown_import
                 if is_unknown or self._had_type(row, erased_types, self._unmatched):
                     raise self.error(row, _ERASED)
+
+    def _is_held(self, row: Row) -> bool:
+        """Whether an unmatched event equals the row, or has another id of it."""
+        return any(each and self._held_hashes[each] for each in row.hashes)
 
     def _had_type(self, row: Row, types: Iterable[str], ids: Container[bytes]) -> bool:
         """Whether the row would get one of these ids with one of these types, in any usual spelling."""

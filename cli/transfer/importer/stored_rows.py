@@ -15,6 +15,8 @@ from bisect import bisect
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
+from itertools import islice
 from os.path import commonprefix
 from typing import NamedTuple
 
@@ -27,23 +29,26 @@ from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.importer.options import Options
 from allsource.cli.transfer.importer.row_rules import (
     FOREVER,
-    JOINED,
     VALUE_END,
+    Beginning,
     Held,
     Loss,
     Row,
     StreamRules,
     is_copy,
 )
+from allsource.cli.transfer.importer.verdict import NeedsName, Verdict
 from allsource.cli.transfer.inputs.events import (
     EventReader,
     IdSource,
     comparable,
     content_digest,
     is_derived,
+    is_derived_from,
 )
 from allsource.cli.transfer.inputs.foreign import value_at
 from allsource.cli.transfer.inputs.id_field import field_id, id_value, is_from_field, plain
+from allsource.cli.transfer.inputs.input_names import is_from_input, named_id
 from allsource.cli.transfer.records import clipped
 from allsource.client import AccessDenied, Event, InvalidRequest
 from allsource.cluster.protocol.requests import ReadDeleted
@@ -77,17 +82,27 @@ class _Lost(NamedTuple):
 
 class StoredRows:
     """Call `add` with each row of a batch, and then `compare`. It passes over a stream that the user may
-    not read; the append reports any error for it. `header_lines` is that of `Reading`."""
+    not read; the append reports any error for it. `header_lines` and `input_name` are those of
+    `Reading`."""
 
     def __init__(
-        self, options: Options, id_field: str | None = None, header_lines: Sequence[int] = ()
+        self,
+        options: Options,
+        id_field: str | None = None,
+        header_lines: Sequence[int] = (),
+        input_name: bytes = b"",
     ) -> None:
+        self.own_name = b""
+        """The `EventReader.own_name` of a whole file. A pipe has none, because it may have been cut off."""
         self.is_cluster_used = True
         """If not, only the rows that are `_is_joined` need a check."""
         self.late: list[LateRow] = []
         self.last_place = Place(0)
         """Where the last row is in the input."""
         self._options, self._id_field, self._header_lines = options, id_field, header_lines
+        self._input_name = input_name
+        self._has_own_name = False
+        """Whether an earlier import has stored rows of this file under `own_name`."""
         self._rows: defaultdict[str, bytearray] = defaultdict(bytearray)
         self._first_lines: dict[str, int] = {}
         self._types: list[str] = []
@@ -156,25 +171,30 @@ class StoredRows:
 
     async def compare(self, destination: Destination, *, is_last: bool, imported_lines: int = 0) -> None:
         """Apply the rules to the batch, and fill in `late`. Raises `StreamMismatch` if the user must
-        choose. `imported_lines` is how many lines an earlier import has stored."""
+        choose, and `NeedsName`. `imported_lines` is how many lines an earlier import has stored."""
         if not self._rows:
             return
         destination.finds_kept_ids = self._options.keep_ids is not False
-        errors = []
+        verdict = Verdict(self._options, self.own_name, is_named=bool(self._input_name))
 
         async def compare_stream(stream: str) -> None:
-            rows = self._rows.pop(stream)
-            with suppress(AccessDenied):
-                if rules := self._rules.get(stream) or await self._read(destination, stream, rows, is_last):
+            rows, rules = self._rows.pop(stream), self._rules.get(stream)
+            try:
+                if rules := rules or await self._read(destination, stream, rows, is_last):
                     await self._apply(destination, rules, rows, imported_lines)
-                    if rules.relies_on_field:
-                        errors.append(rules.relies_on_field)
+            except AccessDenied:
+                return
+            except StreamMismatch as error:  # another stream may show that the rows need other ids
+                verdict.errors.append(error)
+            if rules:
+                verdict.add(rules)
 
         await for_each(list(self._rows), compare_stream)
         if not self._rows:
             self._values.clear()
-        if errors and not self._is_field_known:
-            raise errors[0]
+        if self._has_own_name:
+            raise NeedsName(self.own_name)
+        verdict.check(is_field_known=self._is_field_known)
 
     async def find_late(self, destination: Destination) -> None:
         """Only fill in `late`, for the old events of an export. The import decides on its deleted events
@@ -197,6 +217,7 @@ class StoredRows:
     ) -> None:
         stream, present = rules.stream, rules.match(_unpacked(rows))
         known: Container[bytes] = present
+        lost_spellings = set[bytes]()
         if rules.loss is not None and not is_snapshot_stream(stream):
             first_version = self._first_versions[stream]
             found = await destination.parts_from(stream, (row.id for row in _unpacked(rows, present)))
@@ -206,6 +227,10 @@ class StoredRows:
                 if part.first < first_version
             }
             self._is_field_known |= any(map(self._is_from_field, [*parts, *rules.loss.erased]))
+            if self.own_name and self._options.new_events:  # the stream may have lost all of this file
+                ids = (named_id(self.own_name, row.id) for row in islice(_unpacked(rows), 1))
+                if await destination.parts_from(stream, ids):
+                    self._has_own_name = True
             keeps_ids = stream in destination.with_kept_ids
             deleted = rules.deleted(
                 list(_unpacked(rows)), present, parts, keeps_ids=keeps_ids, imported_lines=imported_lines
@@ -216,13 +241,9 @@ class StoredRows:
                 others = (id_ for row in _unpacked(rows, known) for id_ in rules.respelled(row))
                 found = await destination.parts_from(stream, others)
                 lost = {id_ for id_, part in found.items() if part.first < first_version}
-                rules.check_lost(_unpacked(rows, known), lost - self._deleted[stream])
-        rules.check_known(row for row in _unpacked(rows) if row.id in known)
-        if self._header_lines and not self._options.new_events:
-            for row in _unpacked(rows, without=known):
-                if row.source == IdSource.DERIVED and self._is_joined(stream, row.line):
-                    raise rules.error(row, JOINED)
-        rules.check_new(_unpacked(rows, without=known))
+                lost_spellings = lost - self._deleted[stream]
+        is_joined = partial(self._is_joined, stream)
+        rules.check_missing(partial(_unpacked, rows, known), lost_spellings, is_joined)
         if self._options.keep_times:
             self._note_late(destination, stream, _unpacked(rows, without=known))
 
@@ -251,16 +272,17 @@ class StoredRows:
         if head.first_version > 1:
             rules.loss = await self._loss_of(destination, stream, head, IdSource(first.source))
             self._first_versions[stream] = head.first_version
-        hashes = set[int]()
+        hashes, beginning = set[int](), rules.beginning
         async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
             async for event in events:
                 self._is_field_known = self._is_field_known or self._is_from_field(event.id)
+                self._has_own_name |= bool(self.own_name) and is_from_input(event.id, self.own_name)
                 if rules.loss is None and rows.startswith(event.id):
                     row = Row._make(_ROW.unpack_from(rows))
-                    rules.check_known([row])
+                    beginning.reach(event.id)
                     rules.check_present(row, self._held(event, (), None, is_compared=bool(row.content)))
                     del rows[: _ROW.size]
-                    if is_last and not rows:
+                    if is_last and not rows and not self._options.new_events:
                         break
                     continue
                 id_now = self._id_now(event)
@@ -268,12 +290,23 @@ class StoredRows:
                     map(hash, (event.id, event.data, (event.type, event.data), id_now or event.id))
                 )
                 hashes = hashes or {each for row in _unpacked(rows) for each in row.hashes if each}
+                if is_last and first.source == IdSource.DERIVED:
+                    self._follow(beginning, event, is_row=hash(event.id) in hashes)
                 is_held = not is_last or is_copy(event.id) or not hashes.isdisjoint(related) or event.erased
                 held = self._held(event, related, id_now, is_compared=is_held and self._has_contents)
                 (rules.hold if is_held else rules.count)(event.id, held)
         if not is_last:
             self._rules[stream] = rules
         return rules
+
+    def _follow(self, beginning: Beginning, event: Event, *, is_row: bool) -> None:
+        """Note whether the stream's next event continues the input's rows with one that the input lacks."""
+        if is_row:
+            beginning.reach(event.id)
+        elif self._input_name:
+            beginning.has_sequel |= is_from_input(event.id, self._input_name)
+        elif beginning.last_id and not beginning.has_sequel and is_derived(event.id):
+            beginning.has_sequel = is_derived_from(beginning.last_id, event)
 
     def _held(
         self, event: Event, hashes: tuple[int, ...], id_now: bytes | None, *, is_compared: bool

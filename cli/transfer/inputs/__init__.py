@@ -9,6 +9,7 @@ Modules, in the order in which the text passes them
     times          reads a row's time
     events         makes an event of each object, and derives its id
     id_field       computes the ids of `--id`
+    input_names    computes the ids of `--input-name`
     row_versions   finds each object's schema version
     seen_rows      recognizes the rows that an input repeats
     field_list     lists the fields of an input that needs options

@@ -34,6 +34,7 @@ from allsource.cli.transfer.export_format.lines import (
 from allsource.cli.transfer.inputs.field_list import field_list
 from allsource.cli.transfer.inputs.foreign import KEYS, FieldMissing, FieldNames
 from allsource.cli.transfer.inputs.id_field import field_id, id_value, plain
+from allsource.cli.transfer.inputs.input_names import name_of_rows, named_id
 from allsource.cli.transfer.inputs.row_versions import RowVersions
 from allsource.cli.transfer.inputs.seen_rows import SeenRows
 from allsource.cli.transfer.inputs.times import time_in
@@ -96,6 +97,17 @@ def derived_id(previous: bytes, text: bytes) -> bytes:
     return bytes(raw)
 
 
+def is_derived_from(previous: bytes, event: Event) -> bool:
+    """Whether a stored event came from the row after the one with this derived id. It can show that only if
+    its row had JSON data, and no time or version."""
+    texts = {"stream": event.stream, "type": event.type, "labels": event.labels}
+    fields = {key: msgspec.json.encode(value) for key, value in texts.items()} | {"data": event.data}
+    with suppress(ValueError, InvalidRequest):
+        forms = fields, fields | {"metadata": event.metadata or b"null"}  # the import may have added it
+        return any(derived_id(previous, text_for_id(form)) == event.id for form in forms)
+    return False
+
+
 def is_derived(event_id: bytes) -> bool:
     """Whether the id may be a derived one: it is a UUID of version 8."""
     return event_id[6] >> 4 == 8
@@ -111,6 +123,7 @@ class EventReader:
     - With `unordered`, a stream's versions may decrease or repeat.
     - `under` is the value of `--events`, and `id_field` that of `--id`.
     - `schema_version` and `version_field` are the values of `--schema-version`.
+    - With `input_name`, a derived id is replaced by its `named_id`.
     """
 
     def __init__(
@@ -126,8 +139,9 @@ class EventReader:
         schema_version: int | None = None,
         version_field: str | None = None,
         id_field: str | None = None,
+        input_name: bytes = b"",
     ) -> None:
-        self.id_field = id_field
+        self.id_field, self.input_name = id_field, input_name
         self.beginning: Callable[[], Iterable[Record]] = tuple
         """Yields the first objects of the input once more, to list their fields."""
         self.repeated = 0
@@ -155,6 +169,10 @@ class EventReader:
     def type_field(self) -> str | None:
         """The field that has the type, if each whole row is the data of its event."""
         return self._names.paths["type"] if self._names is not None and self._names.wraps else None
+
+    def own_name(self) -> bytes:
+        """The name that the rows so far give their input; empty if it has a name, or no derived id."""
+        return name_of_rows(self._last_ids.values()) if self._last_ids and not self.input_name else b""
 
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
         """Convert an object to an event; None if it repeats an earlier one with the same id. Raises
@@ -368,7 +386,7 @@ class EventReader:
     def _derived_id(self, stream: str, fields: Fields) -> bytes:
         self.id_source = IdSource.DERIVED
         self._last_ids[stream] = id_ = derived_id(self._last_ids.get(stream, NO_ID), text_for_id(fields))
-        return id_
+        return named_id(self.input_name, id_) if self.input_name else id_
 
     def _content_of(self, row: Stored) -> int:
         event = row.event

@@ -82,6 +82,8 @@ class Reading:
     schema_version: int | None = None
     version_field: str | None = None
     id_field: str | None = None
+    input_name: bytes = b""
+    """The `given_name` of `--input-name`."""
     header_lines: list[int] = field(default_factory=list)
     """The lines that repeat a CSV header, and so begin another file. `texts` adds them while it reads."""
 
@@ -118,5 +120,6 @@ class Reading:
             schema_version=self.schema_version,
             version_field=self.version_field,
             id_field=self.id_field,
+            input_name=self.input_name,
             **flags,
         )

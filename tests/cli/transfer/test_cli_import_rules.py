@@ -2,12 +2,15 @@
 
 import json
 import signal
+from functools import partial
+from itertools import product
 from uuid import UUID, uuid4
 
 import pytest
 
-from allsource import NewEvent
+from allsource import InvalidRequest, NewEvent
 from allsource.cli.transfer.importer import piped
+from allsource.cli.transfer.importer.storing import Storing
 from allsource.cli.transfer.inputs.source import ReadAhead
 from allsource.typed.commands import id_of_key
 from tests.support.imports import NAMED, cli, event, lines, refused, remove
@@ -411,12 +414,100 @@ def test_a_row_without_an_id_cannot_change_its_type(cli, rows, options):
     assert "--new-events" in refused(cli, rows("a").replace(b'"T"', b'"U"'), *options)
 
 
-@pytest.mark.parametrize("more", [{}, {"metadata": {"b": 1.0, "a": "é"}, "labels": ["x", "a"]}])
-@pytest.mark.parametrize("later", ["a", "ac"])
-def test_new_events_cannot_begin_like_an_earlier_input(cli, more, later):
-    assert cli.load(undated("a", **more) + undated("b", type="Ü", **more))[0] == 0
-    assert "--again" in refused(cli, undated(later, **more), "--new-events")
-    assert cli.pipe(undated(later, **more), "--new-events")[0] == 1
+def advised(printed):
+    """The options that an error advises for rows that are all new."""
+    return ("--input-name", "today") if "--input-name" in printed else ("--new-events",)
+
+
+@pytest.mark.parametrize(
+    ("rows", "options"),
+    [
+        (undated, ()),
+        (partial(undated, metadata={"b": 1.0, "a": "é"}, labels=["x", "a"], type="Ü"), ()),
+        (objects, (*NAMED, "--schema-version", "2")),
+        (lambda text: table(*(f"{letter},s,T" for letter in text)), NAMED),
+    ],
+    ids=["events", "metadata", "objects", "table"],
+)
+def test_new_events_stores_each_file_that_begins_like_an_earlier_one_once(cli, rows, options):
+    files = ["oab", "oac", "od", "ode"]
+    assert cli.load(rows(files[0]), *options)[0] == 0
+    for text in files[1:]:
+        assert advised(refused(cli, rows(text), *options)) == ("--new-events",)
+        assert cli.load(rows(text), *options, "--new-events") == (0, f"{len(text)} events imported\n")
+    for text, more in product(files, [(), ("--new-events",), ("--new-events", "--again")]):
+        printed = f"0 events imported, {len(text)} were there already\n"
+        assert cli.load(rows(text), *options, *more) == (0, printed), (text, more)
+
+
+def test_a_fork_in_one_stream_makes_the_rows_of_all_streams_new(cli):
+    for text in ("oa", "ob", "ob"):
+        assert cli.load(undated("o", stream="t") + undated(text), "--new-events")[0] == 0
+    assert (cli.data(), cli.data("t")) == (list("oaob"), list("oo"))
+
+
+@pytest.mark.parametrize("more", [(), ("--again",)])
+@pytest.mark.parametrize("stored", [1, 2])
+def test_an_interrupted_file_that_begins_like_an_earlier_one_is_continued(cli, monkeypatch, stored, more):
+    async def store_some(storing, items):
+        await store(storing, list(items)[:stored])
+        raise InvalidRequest("interrupted")
+
+    store = Storing.store
+    assert cli.load(undated("oa"))[0] == 0
+    with monkeypatch.context() as patch:
+        patch.setattr(Storing, "store", store_some)
+        assert cli.load(undated("obc"), "--new-events")[0] == 1
+    assert cli.load(undated("ox"), "--new-events")[0] == 0
+    assert cli.load(undated("obc"), "--new-events", *more)[0] == 0
+    assert cli.data() == list("oa" + "obc"[:stored] + "ox" + "obc"[stored:])
+
+
+@pytest.mark.parametrize("removal", [("erase",), ("truncate", 4), ("delete",)], ids=str)
+def test_a_removed_file_that_began_like_an_earlier_one_does_not_return(cli, removal):
+    for text in ("oa", "ob"):
+        assert cli.load(undated(text), "--new-events")[0] == 0
+    remove(cli, *removal)
+    before = cli.events()
+    status, printed = cli.load(undated("ob"), "--new-events", "--skip-deleted")
+    assert (status, cli.events()) == (0, before), printed
+
+
+@pytest.mark.parametrize(("load", "is_erased"), [("pipe", False), ("load", True)])
+def test_an_input_that_shows_no_fork_is_advised_to_take_a_name(cli, load, is_erased):
+    assert cli.load(undated("oa"))[0] == 0
+    if is_erased:
+        remove(cli, "erase", [2])
+    run = getattr(cli, load)
+    for options in ((), ("--new-events",)):
+        status, printed = run(undated("ob"), *options)
+        assert (status, advised(printed)) == (1, ("--input-name", "today"))
+    assert run(undated("ob"), *advised(printed)) == (0, "2 events imported\n")
+    assert run(undated("obc"), *advised(printed)) == (0, "1 event imported, 2 were there already\n")
+
+
+@pytest.mark.parametrize("later", ["o", "oa", "oab"])
+def test_a_name_tells_an_input_from_one_that_it_may_repeat_or_continue(cli, later):
+    assert cli.load(undated("oa"))[0] == 0
+    if later != "oa":
+        assert "--again" in refused(cli, undated(later), "--new-events")
+    for _ in range(2):
+        assert cli.load(undated(later), "--input-name", "today")[0] == 0
+    assert cli.data() == list("oa" + later)
+
+
+def test_two_inputs_cannot_have_one_name(cli):
+    assert cli.load(undated("oa"), "--input-name", "today")[0] == 0
+    assert "another name" in refused(cli, undated("ob"), "--input-name", "today")
+    assert cli.load(undated("ob"), "--input-name", "today", "--again")[0] == 0
+    assert (cli.load(undated("oc"), "--input-name", "")[0], cli.data()) == (2, list("oab"))
+
+
+def test_a_grown_file_does_not_continue_the_other_file_that_began_like_it(cli):
+    for text in ("oa", "ob"):
+        assert cli.load(undated(text), "--new-events")[0] == 0
+    printed = refused(cli, undated("obc"), "--new-events", "--again")
+    assert (cli.load(undated("c"), *advised(printed))[0], cli.data()) == (0, list("oaobc"))
 
 
 def test_two_files_without_ids_can_grow_in_one_stream(cli):
