@@ -40,8 +40,8 @@ _WITHOUT_ID = (
     " options of any earlier import, or remove the rows that were imported before and pass --new-events"
 )
 _JOINED = (
-    "this row has no id and follows a repeated header, above which stream {stream!r} has rows too. Import"
-    " each file separately, or pass --id, or pass --new-events if the files do not overlap"
+    "this row has no id and follows a repeated header, above which stream {stream!r} has rows too. Pass"
+    " --id if a field identifies the rows, or remove any that two files share and pass --new-events"
 )
 _OTHER_ID = (
     "stream {stream!r} has events that may have been imported with another --id or --type, or without an"

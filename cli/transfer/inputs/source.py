@@ -28,7 +28,7 @@ _ZSTD_STEP = 512
 """So many bytes expand to at most 16 MiB."""
 NOT_UTF8 = (
     "the input is not UTF-8 text. Name its encoding, such as --encoding windows-1252 or utf-16-le. Save a"
-    " workbook as CSV, and decompress anything but gzip and zstd"
+    " workbook as CSV and UTF-32 as UTF-8, and decompress anything but gzip and zstd"
 )
 
 

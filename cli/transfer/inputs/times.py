@@ -25,14 +25,14 @@ _OFFSET_MAX = timedelta(hours=14)
 _FORMAT = "Pass --time with a --time-format such as"
 _AMBIGUOUS = {
     r"(?=[0-2]|31[0-4])(\d{12}|\d{14,15}|\d{17,18})$": (  # as Unix times, before 1980 or after 2280
-        f"can be a date or a Unix time. {_FORMAT} '%Y%m%d%H%M%S', or add .0 to a Unix time"
+        f"can be a date or a Unix time. {_FORMAT} '%Y%m%d%H%M%S' or '%Y%m%d%H%M', or add .0 to a Unix time"
     ),
     r"6[2-6]\d{16}$": "can be .NET ticks or a Unix time. Convert ticks, or add .0 to a Unix time",
     ROUNDED.pattern + "$": "is rounded: write it with all its digits",
     r"\d\d?:\d\d": "has no date: --date names the field that has it",
     r"\d\d?[-./]\d\d?[-./]\d\d": f"can begin with the day or the month. {_FORMAT} '%d/%m/%Y' or '%m/%d/%Y'",
     r"\d{4}-.*:\d\d[\d.,Z]*(\s+\d|\s*[-+](1[5-9]|2\d))": (
-        f"has two times of day. {_FORMAT} '%Y-%m-%d 00:00:00 %H:%M'"
+        f"has two times of day. {_FORMAT} '%Y-%m-%d 00:00:00 %H:%M', or write an offset with its sign"
     ),
     r"\d{4}-?\d\d-?\d\d\D\d\d(-\d+$|(:?\d\d)?[.,]\d*[1-9])": f"lacks colons. {_FORMAT} '%Y-%m-%d %H-%M'",
 }

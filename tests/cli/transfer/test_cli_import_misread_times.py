@@ -1,6 +1,8 @@
 """`import` rejects a time instead of storing another one than was meant."""
 
 import json
+import re
+from contextlib import suppress
 
 import pytest
 
@@ -77,3 +79,14 @@ def test_a_clock_is_not_the_offset_of_its_date(midnight, clock, clock_format):
     with pytest.raises(InvalidRequest):
         time_in({"at": time_at(named, None)}, "at")
     assert time_at(named, f"%Y-%m-%d{midnight} {clock_format}") == b'"2023-05-06T09:00:00+00:00"'
+
+
+@pytest.mark.parametrize("text", ["202305060708", "20230506070800", "2023-05-06 07-08"])
+def test_an_advised_format_reads_the_time(text):
+    with pytest.raises(InvalidRequest) as refusal:
+        read(text, None)
+    times = set()
+    for time_format in re.findall("'(%.*?)'", refusal.value.message):
+        with suppress(InvalidRequest):
+            times.add(read(text, time_format)[:16])
+    assert times == {"2023-05-06T07:08"}
