@@ -11,12 +11,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from allsource.client.cluster_map import Address
 from allsource.client.connection import AlreadyConnected
 from allsource.client.dialler import Dialler
 from allsource.client.errors import ConnectionRefused
 from allsource.cluster.protocol.frames import ProtocolError
+from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.protocol.origin import WRONG_CLUSTER, NoOriginCheck, Origin
 from allsource.config.addresses import written_address
 from allsource.config.text_file import is_quoted, trimmed
@@ -116,11 +118,16 @@ async def compare_seeds(seeds: Sequence[Address], dialler: Dialler, wakeup: asyn
         raise error
 
 
+def dialling_with(secret: str, *, cluster_id: str, name: str) -> DiallerConfig:
+    """White space around a secret, such as a file's last line break, is not part of it. Only a cluster's
+    `{literal: ...}` keeps it, so the secret as given is tried second."""
+    config = DiallerConfig.client(trimmed(secret) or secret, cluster_id=cluster_id, name=name)
+    return config if config.token or config.secret == secret else replace(config, previous_secret=secret)
+
+
 def secret_hint(secret: str) -> str:
     """What a file or a shell has probably added to a secret, as a clause for the error if it is wrong."""
-    if trimmed(secret) != secret:
-        return "; the given secret has white space, a line break or a byte order mark at an end"
-    if is_quoted(secret):
+    if is_quoted(trimmed(secret)):
         return "; the given secret is in quotes"
     return "; the given secret has a variable that was not expanded" if "${" in secret else ""
 
