@@ -7,7 +7,8 @@ is present cannot be used, the command fails, because the next one describes ano
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ import click
 from allsource.cli.database_rules import NODE_VARIABLE
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.server import lists_nodes
+from allsource.config.text_file import trimmed
 from allsource.config.values import written_address
 
 CONFIG_VARIABLE = "ALLSOURCE_CONFIG"
@@ -68,14 +70,23 @@ def config_without_node() -> Path:
     """`require_config` for a command that has no `--node`. Raises `UsageError` if the variable for that
     option names another store. Its value may contain a password."""
     file = require_config()
-    if nodes := set(os.environ.get(NODE_VARIABLE, "").replace(",", " ").split()):
+    if nodes := trimmed(os.environ.get(NODE_VARIABLE, "")).replace(",", " ").split():
         listed = addresses_in(file)
-        if listed is None or (listed and not nodes <= listed):  # the file of `serve` names no store
+        if listed is None or (listed and not share_a_node(nodes, listed)):  # `serve`'s file names no store
             raise click.UsageError(
                 f"this command needs a config file, and ${NODE_VARIABLE} does not name the nodes of {file};"
                 " pass --config, or unset the variable"
             )
     return file
+
+
+def share_a_node(some: Iterable[str], others: Iterable[str]) -> bool:
+    """Whether two lists of addresses are of one cluster. Either may lack some of its members."""
+
+    def canonical(addresses: Iterable[str]) -> set[str]:
+        return {re.sub("^localhost:", "127.0.0.1:", address.lower()) for address in addresses}
+
+    return not canonical(some).isdisjoint(canonical(others))
 
 
 def addresses_in(file: Path) -> set[str] | None:

@@ -21,7 +21,14 @@ from typing import Any, NamedTuple
 
 import click
 
-from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE, addresses_in, find_config, require_config
+from allsource.cli.config_file import (
+    CONFIG_HELP,
+    EXISTING_FILE,
+    addresses_in,
+    find_config,
+    require_config,
+    share_a_node,
+)
 from allsource.cli.config_file import DEFAULT_CONFIG as DEFAULT_CONFIG
 from allsource.cli.database_rules import CREATE_A_STORE, changes_store, needs_cluster, only_reads
 from allsource.cli.database_rules import NODE_VARIABLE as NODE_VARIABLE
@@ -163,7 +170,7 @@ def name_store_of(client: Client) -> None:
     store than the variable's."""
     own = Target(tuple(written_address(*seed) for seed in client._seeds) or (client._database,), "")
     named = Target(nodes_in_environment(), "")
-    is_same = set(named.addresses) & set(own.addresses) or named.description == own.description
+    is_same = share_a_node(named.addresses, own.addresses) or named.description == own.description
     if named.addresses and changes_store() and not is_same:
         raise click.UsageError(
             f"the application uses {own.description}, and ${NODE_VARIABLE} names another store; set the"

@@ -307,6 +307,7 @@ def test_only_a_default_file_of_another_cluster_is_refused(line, monkeypatch, ca
     parse("certs node n1")
     parse("config check")
     parse(f"{line} --config allsource.yaml")
-    monkeypatch.setenv("ALLSOURCE_NODE", "127.0.0.1:2")
-    parse(line)
+    for same in ("127.0.0.1:2", "localhost:2", "127.0.0.1:2,127.0.0.1:3"):  # the last has joined since
+        monkeypatch.setenv("ALLSOURCE_NODE", same)
+        parse(line)
     assert not capsys.readouterr().err

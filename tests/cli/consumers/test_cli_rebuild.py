@@ -126,7 +126,8 @@ def query(sql, file="seen.db"):
 
 
 def test_a_rebuild_names_its_store_and_refuses_another_one(allsource, node, monkeypatch):
-    for address, status in ((node.address, 0), ("staging.invalid:1", 2)):
+    by_name = node.address.replace("127.0.0.1", "localhost")
+    for address, status in ((node.address, 0), (by_name, 0), ("staging.invalid:1", 2)):
         monkeypatch.setenv("ALLSOURCE_NODE", address)
         printed = allsource(f"rebuild {TARGETS[0]} --clear shop:clear --yes", status)
         assert node.address in printed
