@@ -45,7 +45,7 @@ from allsource.cli.certs.issue import (
 from allsource.cli.certs.places import Pair, Side, TlsPaths
 from allsource.cli.output import display_path, to_type
 from allsource.cluster.protocol.certificate_names import CertificateSubject
-from allsource.cluster.sockets.tls import read_pem
+from allsource.cluster.sockets.tls import checked_pem
 from allsource.config.schema import NodeSettings
 from allsource.config.values import is_unspecified
 
@@ -243,7 +243,7 @@ def start_rotation(places: TlsPaths, side: Side, now: datetime) -> tuple[list[Do
     certificate = certificates_pem([authority.certificate])
     done = []
     for path in places.trusted(side):  # before it has signed anything
-        known = read_pem(path).rstrip() + b"\n" if path.exists() else b""
+        known = checked_pem(path).read_bytes().rstrip() + b"\n" if path.exists() else b""
         done.append(trust(side, path, known + certificate))
     write_authority(places.authority(side), authority)
     return [Done(f"signs for {side}", places.authority(side), lasts.end), *done], predecessor is not None

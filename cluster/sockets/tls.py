@@ -22,6 +22,7 @@ _ADVICE = {
 _BYTES_MAX = 8 << 20
 """A bundle of all public CAs has about 250 KB."""
 _BEGIN = re.compile(rb"^(?:\xef\xbb\xbf)?-----BEGIN [^-\n]+-----\s*?$", re.MULTILINE)
+_COMMENT = re.compile(rb"^#.*", re.MULTILINE)
 _NOT_PEM = (
     "is not PEM, which has each block between a -----BEGIN line and an -----END line; save it as UTF-8"
     " without indentation, or convert DER and PKCS #12 with openssl"
@@ -56,14 +57,15 @@ def checked_pem(path: Path) -> Path:
 
 
 def read_pem(path: Path) -> bytes:
-    """The file's content. Raises `OSError`, or `NotPem` where OpenSSL would skip a block in silence, or
-    fail without naming the file."""
+    """The file's content without comments. Raises `OSError`, or `NotPem` where OpenSSL would skip a block
+    in silence, or fail without naming the file."""
     if path.is_fifo():
         raise NotPem(EINVAL, "is a pipe, which can be read only once; use a regular file", str(path))
     with path.open("rb") as file:
         content = file.read(_BYTES_MAX + 1)
     if len(content) > _BYTES_MAX:
         raise NotPem(EINVAL, f"is too large; allowed: {_BYTES_MAX} bytes", str(path))
+    content = _COMMENT.sub(b"", content)
     blocks = 0 if b"\0" in content else len(_BEGIN.findall(content))
     if not 0 < blocks == content.count(b"-----BEGIN ") == content.count(b"\n-----END "):
         raise NotPem(EINVAL, _NOT_PEM, str(path))

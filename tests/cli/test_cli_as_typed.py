@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from allsource.cli.certs.command import certs
+from allsource.cli.certs.files import read_certificates
 from allsource.cli.control.scratch import copy_config
 from allsource.cli.preflight import reject_pipes
 from allsource.cli.targets import DurationOption, given_secret
@@ -125,6 +126,14 @@ def test_certificates_from_notepad(files):
         path.write_text(path.read_text(), "utf-8-sig", newline="\r\n")
     assert read_contexts(files).peers == trusted
     assert set(tls_context(files.peer_ca, files.cert, files.key).get_ca_certs(True)) == trusted
+
+
+def test_a_certificate_can_be_commented_out(files):
+    trusted, retired = read_contexts(files).peers, files.cert.read_text()
+    files.peer_ca.write_text(textwrap.indent(retired, "# ") + files.peer_ca.read_text())
+    assert read_contexts(files).peers == trusted
+    assert set(tls_context(files.peer_ca).get_ca_certs(True)) == trusted
+    assert len(read_certificates(files.peer_ca)) == len(trusted)
 
 
 NOT_PEM = {
