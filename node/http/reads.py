@@ -52,7 +52,7 @@ from allsource.node.http.queries import (
     tag_in,
 )
 from allsource.node.http.responses import respond
-from allsource.node.http.submission import ServiceRoutes, effort_of
+from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.errors import (
     HistoryChanged,
@@ -63,11 +63,13 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.partition import partition_of, partitions_of
 from allsource.storage.model.queries import with_query
-from allsource.storage.model.reads.pages import PageRead, addressed_partition, read_from
+from allsource.storage.model.reads.pages import PageRead, addressed_partition, newest_of, read_from
 from allsource.storage.model.stream_names.prefixes import given_prefix
 
 STREAMS_MAX = 1000
 """The most streams in one page of a list."""
+_ROUNDS_MAX = 256
+"""The most pages that a filtered read without `limit` scans."""
 
 
 _TAG_NAME = Parameter("tag", "path", "The `{tag}` in the streams' ids, without braces.", schemas.TAG, "ada")
@@ -329,6 +331,9 @@ class ReadRoutes(ServiceRoutes):
             parse = partial(one_query, text.encode(), "query parameter 'query'")
             read = with_query(read, await connection_context_of(request).work(len(text), parse))
         page = await self.call(request, read, kind)
+        is_filtered = read.types or read.not_types or (isinstance(read, ReadTag) and read.query)
+        if wants_all and is_filtered and not isinstance(page, PartitionPage):
+            page = await self._with_rest(request, read, page)
         if wants_all and page.next_from:
             raise InvalidRequest(
                 "the read does not fit in one response; add `limit`, and pass each page's `next_from` as"
@@ -341,6 +346,33 @@ class ReadRoutes(ServiceRoutes):
         if isinstance(read, ReadStream) and isinstance(page, StreamPage) and _is_current(read, page):
             headers |= etag_header(page.current_version)
         return responses.answer(body, form, headers=headers)
+
+    async def _with_rest[P: (StreamPage, TagPage)](
+        self, request: web.Request, read: PageRead, page: P
+    ) -> P:
+        """A filtered page ends after a bounded scan, however few events it has. Add the following pages,
+        as long as the limits of one page hold."""
+        left_ms = self.timer(request)
+        for _ in self.rounds(request, _ROUNDS_MAX):
+            left = read.limit - sum(piece.take for piece in page.slices)
+            if not page.next_from or left <= 0 or size_of(page) > self.limits.read_bytes_max:
+                break
+            rest = read_from(read, page.next_from)._replace(limit=left)
+            following: P = await self.call(request, rest, type(page), left_ms())
+            if newest_of(following) < newest_of(page) or _origin_of(following) != _origin_of(page):
+                break  # a lagging replica, a truncation or a restore would leave a hole
+            page = (following if read.forward else page)._replace(
+                slices=(*page.slices, *following.slices),
+                labels=(*page.labels, *following.labels),
+                deleted=page.deleted + following.deleted,
+                next_from=following.next_from,
+            )
+        return page
+
+
+def _origin_of(page: StreamPage | TagPage) -> int | None:
+    """What the pages of one read must have in common."""
+    return page.first_version if isinstance(page, StreamPage) else page.history
 
 
 def _is_current(read: ReadStream, page: StreamPage) -> bool:

@@ -8,8 +8,11 @@ import aiohttp
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
+from allsource import NewEvent
 from allsource.config.schema import Limits
 from allsource.node.http.app import Health, make_app
+from allsource.storage.reading import runs
+from allsource.testing.node import MemoryNode
 from tests.support.http_app import http_app
 from tests.toy_service import ToyService
 
@@ -145,3 +148,25 @@ async def test_a_read_without_limit_is_complete_or_fails(path):
         assert "`limit`" in (await response.json())["message"]
         assert (await (await http.get(f"{path}?limit=100")).json())["next_from"] == 101
         assert len((await (await http.get(f"{path}?from=101")).json())["events"]) == 51
+
+
+async def test_a_filtered_read_without_limit_scans_beyond_one_page(monkeypatch):
+    monkeypatch.setattr(runs, "WORK_BYTES_MAX", 40_000)
+    with MemoryNode(partitions=1) as node:
+        async with node.client(timeout_s=60) as client, aiohttp.ClientSession(node.http) as http:
+            await client.append("{t}", NewEvent.json("Rare"), labels=["first"])
+            for _ in range(100):
+                await client.append("{t}", NewEvent.json("T"))
+            last = (await client.append("{t}", NewEvent.json("Rare"), labels=["last"])).last_position
+
+            async def get(path, **query):
+                async with http.get(path, params={"type": "Rare", "timeout": "60s", **query}) as response:
+                    return await response.json()
+
+            wanted = [(1, ["first"]), (last, ["last"])]
+            for path in ("/v1/streams/{t}/events", "/v1/tags/t/events"):
+                assert (await get(path, limit=100))["next_from"]
+                for direction, step in (("forward", 1), ("backward", -1)):
+                    page = await get(path, direction=direction)
+                    assert [(each["version"], each["labels"]) for each in page["events"]] == wanted[::step]
+                    assert page["next_from"] is None
