@@ -273,6 +273,9 @@ class CallsContract(OrderingContract, TimerContract):
         }.items():
             with pytest.raises(InvalidRequest, match=name):
                 api.subscribe(**{name: value})
+        with pytest.raises(InvalidRequest, match="prefix"):
+            api.subscribe(partition=0, prefix=None)
+        api.subscribe(stream=None, tag=None, partition=None, prefix=names.prefix)
         for prefix in ("", [names.prefix, ""]):
             with pytest.raises(InvalidRequest):
                 api.subscribe(prefix=prefix)

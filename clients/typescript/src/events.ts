@@ -49,7 +49,7 @@ export type Time = Date | string;
 
 export interface TypeFilter {
   /** Only events of these types. */
-  types?: readonly string[];
+  types?: readonly string[] | undefined;
   /** No events of these types. */
   notTypes?: readonly string[] | undefined;
 }

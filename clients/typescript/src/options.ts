@@ -25,12 +25,16 @@ export function checkOptions<T extends object>(call: string, options: T, known?:
 const SELECTORS = ["stream", "tag", "partition", "prefix", "types", "labels", "query"];
 const MATCH = { labels: true, types: true };
 
-/** `checkOptions` for a reader. A selector without a value, as from a request, must not select every event. */
+/**
+ * `checkOptions` for a reader. A selector without a value, as from a request, must not select every stream. So only
+ * `types` may be undefined, and those that the value of another one excludes.
+ */
 export function checkSelection(call: string, options: object, known?: object): void {
-  checkOptions(call, options, known);
+  const given = checkOptions(call, options, known) as Record<string, unknown>;
+  const hasSource = call === "subscribe" && (given.stream ?? given.tag ?? given.prefix) !== undefined;
   for (const name of SELECTORS) {
-    if (!(name in options)) continue;
-    const values = [(options as Record<string, unknown>)[name]].flat();
+    if (given[name] === undefined && (!(name in given) || name === "types" || hasSource)) continue;
+    const values = [given[name]].flat();
     if (values.length === 0 || values.some((value) => (value ?? "") === "")) {
       throw invalid(`${call}: ${name} is undefined or empty; give it a value, or omit the key to select all`);
     }

@@ -19,7 +19,7 @@ from binascii import b2a_base64
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice, pairwise
 from operator import attrgetter, lt
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgpack
 from msgspec import UNSET, UnsetType
@@ -138,12 +138,22 @@ class Selection(NamedTuple):
         )
 
 
-def stated[T](name: str, value: T | UnsetType) -> T | None:
-    """A subscription's source, or None if the argument was omitted. Raises `InvalidRequest` for None, which
-    may come from a missing parameter of a request, and must not select every stream."""
-    if value is None:
-        raise InvalidRequest(f"{name} is None: give it a value, or omit it to subscribe to all streams")
-    return None if value is UNSET else value
+def stated(
+    stream: str | UnsetType | None,
+    tag: str | UnsetType | None,
+    partition: int | UnsetType | None,
+    prefix: str | Iterable[str] | UnsetType | None,
+) -> tuple[str | None, str | None, int | None, str | Iterable[str] | None]:
+    """A subscription's sources, with None for those that were omitted. None may come from a missing
+    parameter of a request, so it raises `InvalidRequest` unless another argument selects the streams."""
+    given: dict[str, Any] = {"stream": stream, "tag": tag, "partition": partition, "prefix": prefix}
+    values = {name: value for name, value in given.items() if value is not UNSET and value is not None}
+    missing = [name for name, value in given.items() if value is None]
+    if missing and not values.keys() - {"partition"}:
+        raise InvalidRequest(
+            f"{missing[0]} is None: give it a value, or omit it to subscribe to all streams"
+        )
+    return values.get("stream"), values.get("tag"), values.get("partition"), values.get("prefix")
 
 
 def selection_of(

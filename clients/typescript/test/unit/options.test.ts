@@ -88,6 +88,7 @@ test("a selector without a value is rejected", async () => {
   for (const [name, keys] of Object.entries(selectors)) {
     for (const key of keys) {
       for (const value of [undefined, null, "", ["a", ""], []]) {
+        if (key === "types" && value === undefined) continue;
         const call = async () => CALLS[name]?.({ [key]: value } as never);
         await assert.rejects(call, InvalidRequestError, `${name} with ${key}: ${value}`);
       }
@@ -97,6 +98,9 @@ test("a selector without a value is rejected", async () => {
     assert.throws(() => client.readTag("t", { query: [item as never] }), InvalidRequestError);
   }
   client.readTag("t", { query: [{}, { labels: ["a"] }] });
+  client.readAll({ types: undefined });
+  client.subscribe({ stream: undefined, partition: undefined, prefix: "order-" } as never);
+  assert.throws(() => client.subscribe({ partition: 0, prefix: undefined } as never), InvalidRequestError);
   client.subscribe({ partition: 0, notTypes: [], after: undefined });
   assert.equal(sent.length, 0);
 });
