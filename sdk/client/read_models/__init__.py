@@ -1,9 +1,7 @@
 """Read models: a group's positions in the application's database, committed with the handler's writes.
 
-The layer of SQLAlchemy's sessions is frozen: it gets no support for further habits. Change it only where it
-loses or misplaces a row, or differs from a release. First add that habit to the random programs of
-`test_read_model_sessions.py`. Refuse any other habit that would write other rows than in
-`with sessions.begin()`.
+A session of SQLAlchemy must write the same rows as in `with sessions.begin()`. Add each new habit to the
+random programs of `test_read_model_sessions.py`, and refuse one that would write other rows.
 
 table_positions   implements `consuming.positions`, through which a member uses this package
 shared_transactions
@@ -18,6 +16,8 @@ tables            store the group's position in the user's database; table_parki
 driver            the interface to a table's library, as in sqlite_driver and asyncpg_driver
 blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
 sqlalchemy_table  the table for SQLAlchemy, with or without `await`; sqlalchemy_sessions has its sessions
+sqlalchemy_binds  runs the variants of a session's engine in the transaction, as for tenants' schemas
+other_connections decides what a handler may do on another connection
 settings_watch    ends a transaction after an event whose handler changes a setting
 hooks             runs what the application has left for the end of a transaction
 row_locks         ends the transaction of a frozen member; held_positions notices a restore of the table

@@ -3,6 +3,8 @@
 A setting lasts until the transaction ends, so no other event may follow there. The server lists neither
 custom settings nor changes, and asking it would cost each event a round trip. So each library shows the
 handler's statements to `note`.
+
+A handler that reads through another connection can need a transaction of its own too (`other_connections`).
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
+from allsource.client.read_models.open_transaction import CannotShare
+
 _SET = re.compile(r"(?:\s|--.*\n|/\*(?s:.*?)\*/)*+(?:re)?set\s")
 _METHODS = "execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval", "prepare", "cursor"
 """Those of asyncpg's connection that take a statement. psycopg's cursor has the first two."""
@@ -22,9 +26,13 @@ _METHODS = "execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval
 
 @dataclass(slots=True)
 class Watch:
-    """Whether a statement may have changed a setting."""
+    """What the handler's calls in one transaction have done."""
 
-    has_change: bool = False
+    must_end: bool = False
+    """Whether no further event may follow, as after a statement that may have changed a setting."""
+    has_earlier_events: bool = False
+    must_repeat: bool = False
+    """Whether the call has got `CannotShare`, which the handler may have caught."""
 
 
 _CURRENT: ContextVar[Watch | None] = ContextVar("allsource_settings_watch", default=None)
@@ -51,7 +59,22 @@ def changes_settings(sql: str) -> bool:
 def note(statement: Any, connection: Any = None) -> None:
     """Look at a statement. One that psycopg composes needs its connection or cursor."""
     if (watch := _CURRENT.get()) is not None and changes_settings(_text_of(statement, connection)):
-        watch.has_change = True
+        watch.must_end = True
+
+
+def share_no_transaction() -> None:
+    """Make the current event the only one of its transaction. Raises `CannotShare` after an earlier one."""
+    if (watch := _CURRENT.get()) is not None:
+        watch.must_end = True
+        if watch.has_earlier_events:
+            repeat_call()
+
+
+def repeat_call() -> None:
+    """Raise `CannotShare` in the call for an event, so that the next transaction repeats it."""
+    if (watch := _CURRENT.get()) is not None:
+        watch.must_repeat = True
+        raise CannotShare
 
 
 def _text_of(statement: Any, connection: Any) -> str:

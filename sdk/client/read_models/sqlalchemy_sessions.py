@@ -9,8 +9,7 @@ the sessions of later events may use them. The application's hooks do not see th
 Our listeners are on each session, however the application has built it. `event.listen` would put them after
 those of its class, and would cost a tenth of a short call, so `_Preceded` wraps the collection instead.
 
-A session may use only the table's engine. Another connection would miss the uncommitted rows of earlier
-events, and would commit apart from the positions.
+`sqlalchemy_binds` decides which connection a session gets for each engine.
 """
 
 from __future__ import annotations
@@ -25,6 +24,8 @@ from typing import Any
 
 from allsource.client.read_models.hooks import run_hook, without_hooks
 from allsource.client.read_models.open_transaction import Handler, ended_by_handler, is_refusal
+from allsource.client.read_models.other_connections import Destination
+from allsource.client.read_models.sqlalchemy_binds import Binds, is_variant, other_engine
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
@@ -75,45 +76,46 @@ class SessionFactory:
             )
         self._maker, self._engine = maker() if given is True else given, engine
         self.is_awaited = is_awaited
-        self._check_binds()
+        self.destinations: dict[Any, Destination] = {}
+        """See `Binds`."""
+        options = self._maker.kw
+        named = [each for each in (options.get("bind"), *(options.get("binds") or {}).values()) if each]
+        if named and not any(is_variant(_blocking(each).engine, _blocking(engine)) for each in named):
+            raise other_engine(named[0])
+
+    def sessions_on(self, connection: Any) -> Sessions:
+        """`connection` is the blocking one, and has not begun."""
+        return Sessions(self, connection)
 
     def session_on(self, connection: Any) -> Any:
         """A session whose objects stay readable after its end."""
-        self._check_binds()  # `configure` can change them
-        return self._maker(
-            bind=connection, binds={}, join_transaction_mode="rollback_only", expire_on_commit=False
-        )
-
-    def _check_binds(self) -> None:
-        options = self._maker.kw
-        for bind in (options.get("bind"), *(options.get("binds") or {}).values()):
-            if bind is not None and _blocking(bind) is not _blocking(self._engine):
-                raise _other_engine(bind)
+        bind = self._maker.kw.get("bind")
+        if bind is None or _blocking(bind) is _blocking(self._engine):
+            bind = connection
+        return self._maker(bind=bind, join_transaction_mode="rollback_only", expire_on_commit=False)
 
 
 class Sessions:
     """The sessions of one transaction. For an `AsyncEngine`, `end_failed` and `end` need `run_sync`."""
 
     def __init__(self, factory: SessionFactory, connection: Any) -> None:
-        """`connection` is the blocking one, and has not begun."""
-        self._factory, self._connection = factory, connection
+        self._factory, self._binds = factory, Binds(connection, factory.destinations)
         self._failed: list[tuple[Context, _JoinedSession]] = []
         self._suspended: list[tuple[Context, _JoinedSession]] = []
-        self._refusal: InvalidRequest | None = None
-        """It fails the call even if the handler has caught it."""
 
     async def call(self, handler: Handler, event: Event, connection: Any) -> None:
         """The session's commit belongs to the call, so that its error counts against this event."""
         session, is_awaited = self._factory.session_on(connection), self._factory.is_awaited
-        joined = _JoinedSession(session.sync_session if is_awaited else session, self)
+        self._binds.forget_session()  # and the table's own statements
+        joined = _JoinedSession(session.sync_session if is_awaited else session, self._binds)
         try:
             if is_awaited and session.sync_session.dispatch.after_transaction_create:  # it may run SQL
                 await session.run_sync(lambda _: joined.begin())
             else:
                 joined.begin()
             await handler(event, session)
-            if self._refusal:
-                raise self._refusal
+            if self._binds.refusal:
+                raise self._binds.refusal
             if is_awaited:
                 await session.run_sync(lambda _: joined.commit())
             else:
@@ -123,6 +125,7 @@ class Sessions:
             if isinstance(error, Exception) and (hidden := joined.hidden_flush_error(error)):
                 raise hidden from hidden.__cause__
             raise
+        self._binds.forget_session()
         if joined.is_suspended:
             self._suspended.append((copy_context(), joined))
 
@@ -140,25 +143,13 @@ class Sessions:
         for context, joined in self._failed:
             run_hook(context, joined.roll_back_connections)
 
-    def route(self, bind: Any) -> Any:
-        """What a session uses in place of the bind that it has chosen."""
-        if bind is not self._connection.engine:
-            self.check_own(bind)
-        return self._connection
-
-    def check_own(self, bind: Any) -> None:
-        """Raises `InvalidRequest` for another bind than the transaction's connection."""
-        if bind is not self._connection:
-            self._refusal = _other_engine(bind)
-            raise self._refusal
-
 
 class _JoinedSession:
     """The blocking session of one event. It takes the connection at its first statement, because the
     handler may first set what `after_begin` reads."""
 
-    def __init__(self, session: Any, sessions: Sessions) -> None:
-        self._session, self._sessions = session, sessions
+    def __init__(self, session: Any, binds: Binds) -> None:
+        self._session, self._binds = session, binds
         self._root: Any = None
         self._own_begin = session.begin
         self._has_connected = self._has_returned = self.is_suspended = False
@@ -176,6 +167,7 @@ class _JoinedSession:
         self._flush_error: BaseException | None = None
         self._overrides = {
             "get_bind": partial(self._get_bind, session.get_bind),
+            "connection": partial(self._connection, session.connection),
             "begin": self._begin,
             "rollback": partial(self._unless_unused, session.rollback),
             "close": partial(self._close, session.close),
@@ -191,7 +183,15 @@ class _JoinedSession:
         self._root = self._session.get_transaction() or self._own_begin()
 
     def _get_bind(self, choose: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        return self._sessions.route(choose(*arguments, **options))
+        return self._binds.route(choose(*arguments, **options))
+
+    def _connection(
+        self, connect: Callable[..., Any], /, bind_arguments: Any = None, *others: Any, **options: Any
+    ) -> Any:
+        """This method does not ask `get_bind` about a bind that the caller names."""
+        if bind_arguments and (bind := bind_arguments.get("bind")) is not None:
+            bind_arguments = {"bind": self._binds.route(bind)}
+        return connect(bind_arguments, *others, **options)
 
     def _begin(self, nested: bool = False) -> Any:
         """A handler may begin the session itself."""
@@ -213,9 +213,9 @@ class _JoinedSession:
         return bool(session.new or session.dirty or session.deleted or session.in_nested_transaction())
 
     def after_begin(self, _session: object, _transaction: object, connection: Any) -> None:
-        """A statement can name its bind, without `get_bind`."""
+        """It precedes the application's hooks, which may use the connection."""
         self._has_connected = True
-        self._sessions.check_own(connection)
+        self._binds.after_begin(connection)
 
     def after_transaction_end(self, _: object, transaction: Any) -> None:
         """A flush has a transaction of its own, which ends while its error is being handled."""
@@ -257,6 +257,7 @@ class _JoinedSession:
             self._root.commit()
         except _Suspend:
             self.is_suspended = True
+            self._binds.close_separate()
             self._detached = [weakref.ref(each) for each in self._session]
             self._inserted_values = [(each, dict(vars(each))) for each in _alive(self._inserted)]
             with without_hooks(self._session, "persistent_to_detached"):
@@ -365,12 +366,3 @@ def _alive(references: list[weakref.ref[Any]]) -> list[Any]:
 
 def _blocking(bind: Any) -> Any:
     return getattr(bind, "sync_engine", bind)
-
-
-def _other_engine(bind: Any) -> InvalidRequest:
-    return InvalidRequest(
-        "a read model's session must use only its table's transaction, and would have a separate connection"
-        f" to {bind.engine.url!r}. Pass the session's engine to SqlAlchemyTable, or a `session` without"
-        " other engines. For a tenant, use session.connection(execution_options=...)",
-        reason="other_engine",
-    )

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from allsource.client.consuming.options import Context
 from allsource.client.consuming.outages import take_replacement
@@ -17,11 +17,13 @@ from allsource.client.read_models.blocking_tables import BlockingDriver
 from allsource.client.read_models.driver import STATEMENT_TIMEOUT_S, Outcome, Statement, commits_each
 from allsource.client.read_models.open_transaction import Handler, OpenTransaction
 from allsource.client.read_models.settings_watch import note
-from allsource.client.read_models.sqlalchemy_sessions import SessionFactory, Sessions
 from allsource.client.read_models.tables import SqlTable
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
+
+if TYPE_CHECKING:
+    from allsource.client.read_models.sqlalchemy_sessions import Sessions
 
 
 class SqlAlchemyTable(SqlTable):
@@ -62,6 +64,8 @@ class SqlAlchemyTable(SqlTable):
 class _SqlAlchemyDriver(BlockingDriver):
     def __init__(self, engine: Any, session: object) -> None:
         import sqlalchemy
+
+        from allsource.client.read_models.sqlalchemy_sessions import SessionFactory
 
         blocking = getattr(engine, "sync_engine", engine)
         if not isinstance(blocking, sqlalchemy.Engine) or hasattr(engine, "run_sync"):
@@ -105,9 +109,9 @@ class _SqlAlchemyDriver(BlockingDriver):
             else:
                 connection = blocking = stack.enter_context(self._engine.connect())
                 run = partial(_run_directly, connection)
-            if not self.is_sqlite:
+            sessions = self._session.sessions_on(blocking) if self._session else None
+            if not (self.is_sqlite or sessions):  # their `Binds` note the statements
                 self._listen(blocking, "before_cursor_execute", _note)
-            sessions = Sessions(self._session, blocking) if self._session else None
             is_committed = False
             if sessions:
                 stack.push_async_callback(run, lambda _: sessions.end(is_committed=is_committed))

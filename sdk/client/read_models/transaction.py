@@ -191,18 +191,24 @@ class Transaction:
             if number == 1 and not self._table.driver.is_sqlite:
                 deadlock_ms = (await opened.send((_GIVE_WAY,))).rows[0][0]
                 self.gives_way, calls_s = True, CALLS_S * min(1, deadlock_ms / 1000)
-                watch.has_change = False  # that statement was ours
+                watch.must_end = False  # that statement was ours
             if number and time.monotonic() >= began + calls_s:
                 return
             if self._is_releasing(event.partition):
                 return
-            self.calling = at
-            await self._call(opened, event, self._shares[at].context)
+            self.calling, watch.has_earlier_events = at, number > 0
+            try:
+                await self._call(opened, event, self._shares[at].context)
+            except Exception:
+                if not watch.must_repeat:
+                    raise
+            if watch.must_repeat:
+                raise CannotShare
             self.calling = None
             self.counts[at] += 1
             if self.is_abandoned:
                 raise asyncio.CancelledError
-            if watch.has_change:
+            if watch.must_end:
                 return
 
     async def _move(self, opened: OpenTransaction, watch: Watch) -> None:
@@ -213,7 +219,7 @@ class Transaction:
         }
         if not self._table.driver.is_sqlite:
             found = (await opened.send((_RESET, *self._settings))).rows[0][:2]
-            if tuple(found) != tuple(self._settings) and not watch.has_change and sum(self.counts) > 1:
+            if tuple(found) != tuple(self._settings) and not watch.must_end and sum(self.counts) > 1:
                 raise CannotShare  # a function of the database has changed them, for an unknown event
             await opened.send((_MOVE, self._row, json.dumps(ends)))
             return

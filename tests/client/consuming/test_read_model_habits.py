@@ -136,10 +136,10 @@ class Application:
         assert not errors
         assert await self.outcome("read_model", table, apply) == (rows, notes, [])
 
-    def other_engine(self, **query):
-        """Another engine on the same database."""
-        url = self.view.table._engine.url.update_query_dict(query)
-        engine = (create_async_engine if self.is_async else sqlalchemy.create_engine)(url)
+    def other_engine(self, options=(), database=None, **query):
+        """An engine with another pool, by default on the same database."""
+        url = self.view.table._engine.url.update_query_dict(query).set(database=database)
+        engine = (create_async_engine if self.is_async else sqlalchemy.create_engine)(url, **dict(options))
         (self.stack.push_async_callback if self.is_async else self.stack.callback)(engine.dispose)
         return engine
 
@@ -260,7 +260,7 @@ def no_autobegin(app):
     return add
 
 
-def replica(app):
+def reads_from(app, other):
     def handler(session, number):
         earlier = session.scalar(sqlalchemy.select(sqlalchemy.func.count(Row.number)))
         add(session, 10 * earlier + number)
@@ -268,17 +268,38 @@ def replica(app):
     def choose(session, mapper=None, *, clause=None, **_):
         return getattr(other, "sync_engine", other) if isinstance(clause, sqlalchemy.Select) else app.engine
 
-    other, app.session_class.get_bind = app.other_engine(), choose
+    app.session_class.get_bind = choose
+    return handler
+
+
+def second_pool_for_reads(app):
+    return reads_from(app, app.other_engine())
+
+
+def autocommit_for_reads(app):
+    return reads_from(app, app.engine.execution_options(isolation_level="AUTOCOMMIT"))
+
+
+def reads_of_another_database(app):
+    """The hook keeps each session open until the commit, and the pool has one connection."""
+
+    def handler(session, number):
+        name = session.scalar(sqlalchemy.text("SELECT current_database()"), bind_arguments={"bind": other})
+        add(session, 10 * len(name) + number)
+
+    other = app.other_engine(database="template1", options={"pool_size": 1, "max_overflow": 0})
+    other = getattr(other, "sync_engine", other)
+    listen(app.session_class, "after_commit", lambda _: None)
     return handler
 
 
 def second_database(app):
-    app.session_options["binds"] = {Row: app.other_engine(application_name="second")}
+    app.session_options["binds"] = {Row: app.other_engine()}
     return add
 
 
 def another_database(app):
-    app.session_options["bind"] = app.other_engine(dbname="template1")
+    app.session_options["bind"] = app.other_engine(database="template1")
     return add
 
 
@@ -299,7 +320,7 @@ def tenant_of_event(app):
 
 
 def tenant_of_engine(app):
-    app.session_options["bind"] = app.engine.execution_options(**create_tenant(app))
+    app.session_options["bind"] = app.view.table._engine.execution_options(**create_tenant(app))
     return add
 
 
@@ -319,17 +340,52 @@ def tenant_of_a_setting(app):
 
 
 def tenant_of_get_bind(app):
-    tenant = app.engine.execution_options(**create_tenant(app))
-    app.session_class.get_bind = lambda *_, **__: tenant
+    def choose(session, *_, **__):
+        return app.engine if session.info["number"] % 2 else app.engine.execution_options(**options)
+
+    options, app.session_class.get_bind = create_tenant(app), choose
     return add
+
+
+def variant_of_get_bind(app):
+    variant = app.engine.execution_options(tag="variant")
+    app.session_class.get_bind = lambda *_, **__: variant
+    return savepoints(app)
 
 
 def named_engine(app):
     def handler(session, number):
+        connection = session.connection({"bind": app.engine.execution_options(tag="named")})
+        connection.execute(sqlalchemy.text(INSERT(number)))
+
+    return handler
+
+
+def caught_write_to_a_second_pool(app):
+    def handler(session, number):
         with suppress(InvalidRequest):
-            session.connection({"bind": app.engine.execution_options()})
+            session.execute(sqlalchemy.text(INSERT(-1)), bind_arguments={"bind": other})
         add(session, number)
 
+    other = app.other_engine()
+    other = getattr(other, "sync_engine", other)
+    return handler
+
+
+def tenant_of_a_listener(app):
+    tenant = app.engine.execution_options()
+    listen(tenant, "begin", lambda connection: connection.exec_driver_sql("SET LOCAL search_path = tenant"))
+    create_tenant(app)
+    app.session_class.get_bind = lambda *_, **__: tenant
+    return add
+
+
+def setting_of_one_engine(app):
+    def handler(session, number):
+        session.execute(sqlalchemy.text("SET LOCAL search_path = tenant"), bind_arguments={"bind": variant})
+        add(session, number)
+
+    variant = app.engine.execution_options(**create_tenant(app))
     return handler
 
 
@@ -340,6 +396,9 @@ ENGINES = "sqlalchemy-postgres", "async-asyncpg", "sqlalchemy-sqlite", "async-ai
     ("kind", "habit"),
     [
         *product(ENGINES, [get_bind, savepoints, hooks]),
+        *product(ENGINES[1:3], [variant_of_get_bind, second_pool_for_reads]),
+        (ENGINES[1], named_engine),
+        *product(ENGINES[:2], [autocommit_for_reads, reads_of_another_database]),
         *product(ENGINES[2:], [hook_of_a_flush, late_first_hook, remembered_object, no_autobegin]),
         *product(ENGINES[2:], [hook_of_a_new_transaction]),
         *product(ENGINES[3:], [class_from_a_function, class_from_the_async_class]),
@@ -354,19 +413,46 @@ async def test_a_session_writes_the_same_rows(app, habit, caplog):
 
 
 @pytest.mark.parametrize("kind", ENGINES[:2])
-@pytest.mark.parametrize("habit", [another_database, second_database, tenant_of_engine])
-async def test_a_sessionmaker_with_another_engine_is_refused(app, habit):
+async def test_a_sessionmaker_with_another_engine_is_refused(app):
     with pytest.raises(InvalidRequest) as raised:
-        app.with_sessions(habit)
+        app.with_sessions(another_database)
     assert raised.value.details["reason"] == "other_engine"
 
 
 @pytest.mark.parametrize("kind", ENGINES[:2])
-@pytest.mark.parametrize("habit", [replica, tenant_of_get_bind, named_engine])
-async def test_a_session_that_chooses_another_engine_writes_nothing(app, habit):
+@pytest.mark.parametrize(
+    "habit", [second_database, caught_write_to_a_second_pool, tenant_of_a_listener, setting_of_one_engine]
+)
+async def test_a_session_that_cannot_stay_in_the_transaction_writes_nothing(app, habit):
     table, handler, _ = app.with_sessions(habit)
     rows, _, (error, *_) = await app.outcome("read_model", table, app.handlers(handler, None, None)[1])
-    assert (rows, "separate connection" in error) == ([], True)
+    assert (rows, error.startswith("InvalidRequest")) == ([], True)
+
+
+@pytest.mark.parametrize("kind", ENGINES[:2])
+@pytest.mark.parametrize(
+    ("habit", "expected"), [(tenant_of_get_bind, [0, 2, 4]), (tenant_of_engine, range(EVENTS))]
+)
+async def test_the_engine_of_a_tenant_commits_with_the_positions(app, habit, expected):
+    table, handler, _ = app.with_sessions(habit)
+    app.view.query("DELETE FROM tenant.applied")
+    rows, _, errors = await app.outcome("read_model", table, app.handlers(handler, None, None)[1])
+    assert (sorted(rows), errors) == (sorted({*range(EVENTS)} - {*expected}), [])
+    assert app.view.query("SELECT number FROM tenant.applied ORDER BY 1") == [(each,) for each in expected]
+    assert app.view.query("SELECT to_regclass('tenant.allsource_marks')") == [(None,)]
+    assert app.view.query(
+        "SELECT position FROM allsource_marks WHERE name = 'read_model'"
+        " AND xmin::text IN (SELECT xmin::text FROM tenant.applied)"
+    ) == [(EVENTS,)]
+
+
+@pytest.mark.parametrize("kind", ENGINES[:2])
+async def test_a_read_from_a_lagging_standby_sees_the_earlier_events(app, server):
+    with server.standby(recovery_min_apply_delay="1h") as standby:
+        other = app.other_engine(host=str(standby.directory))
+        table, handler, _ = app.with_sessions(partial(reads_from, other=other))
+        rows, _, errors = await app.outcome("read_model", table, app.handlers(handler, None, None)[1])
+    assert (sorted(rows), errors) == ([11 * number for number in range(EVENTS)], [])
 
 
 @pytest.mark.parametrize("kind", ENGINES[:1])

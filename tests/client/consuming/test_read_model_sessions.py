@@ -38,8 +38,8 @@ PROGRAMS, EVENTS = 12, 4
 CLEAR = EVENTS
 """The calls have the numbers of their events, and `clear` has the next."""
 SCHEMAS = "public", "acme", "bolt", "core"
-BINDS = "engine", "acme"
-"""A program's table and sessions have one of these engines."""
+BINDS = "engine", "acme", "bolt"
+"""The engine, and its variants for two tenants."""
 HOOKS = (
     *("after_begin", "after_flush", "before_commit", "before_insert", "do_orm_execute"),
     *("after_commit", "after_rollback"),
@@ -70,7 +70,7 @@ class Step(NamedTuple):
     model: type
     tag: int
     bind: str | None
-    """The program's bind, if the step names it."""
+    """The bind that the step names, if any."""
     schema: str
     inner: list
 
@@ -80,6 +80,7 @@ class Step(NamedTuple):
 
 class Program(NamedTuple):
     bind: str
+    table_bind: str
     bind_of_notes: str | None
     has_get_bind: bool
     autoflush: bool
@@ -95,7 +96,9 @@ SAVEPOINTS = "commit_savepoint", "roll_back_savepoint", "fail_in_savepoint"
 
 
 def draw_steps(random, binds, count, depth=0, *, is_undone=False):
-    actions = [*WRITES, *CHOICES]
+    """A setting is refused beside several engines."""
+    has_several = len(set(binds) - {None}) > 1
+    actions = [each for each in (*WRITES, *CHOICES) if not (has_several and each == "set_search_path")]
     actions += SAVEPOINTS if depth < 2 else ()
     actions += () if is_undone else ["insert_on_kept"] * 2
     actions += () if depth else ["leave_savepoint_open"]
@@ -112,10 +115,11 @@ def draw_steps(random, binds, count, depth=0, *, is_undone=False):
 
 def draw_program(random):
     bind = random.choice(BINDS)
-    named = [None, None, bind]
+    named = [None, None, *random.choice([[bind], BINDS])]
     calls = [draw_steps(random, named, random.randint(1, 7)) for _ in range(EVENTS)]
     return Program(
         bind=bind,
+        table_bind=random.choice(BINDS),
         bind_of_notes=random.choice(named),
         has_get_bind=random.random() < 0.5,
         autoflush=random.random() < 0.8,
@@ -150,10 +154,13 @@ class Call:
         return self.session.execute(statement, bind_arguments=self.arguments(step), **options)
 
     def connection(self, step, **options):
-        return self.session.connection({"mapper": step.model}, **options)
+        return self.session.connection(self.arguments(step), **options)
 
     def earlier_rows(self, step):
-        return step.model.__table__.c.call < self.number
+        """Each bind has its share of them, or the connections of a plain session would block each other."""
+        of_model = self.program.bind_of_notes if step.model is Note else None
+        bind, columns = step.bind or self.chosen or of_model or self.program.bind, step.model.__table__.c
+        return (columns.call < self.number) & (columns.tag % len(BINDS) == BINDS.index(bind))
 
     def add(self, step):
         self.session.add(step.model(**self.row(step.tag)))
@@ -307,7 +314,9 @@ async def bench(request, server, monkeypatch):
     async with AsyncExitStack() as stack:
         engine = (create_async_engine if is_async else sqlalchemy.create_engine)(url)
         (stack.push_async_callback if is_async else stack.callback)(engine.dispose)
-        engines = {"engine": engine, "acme": engine.execution_options(**map_to("acme"))}
+        engines = {"engine": engine} | {
+            name: engine.execution_options(**map_to(name)) for name in BINDS[1:]
+        }
         node = stack.enter_context(MemoryNode(partitions=1))
         client = await stack.enter_async_context(node.client(timeout_s=60))
         await client.append("s", [NewEvent.json("T", number) for number in range(EVENTS)])
@@ -358,7 +367,7 @@ class Bench:
             await session.run_sync(run.call, CLEAR)
 
         run = self.start(program)
-        table = SqlAlchemyTable(self.engines[program.bind], session=run.sessions)
+        table = SqlAlchemyTable(self.engines[program.table_bind], session=run.sessions)
         options = {"table": table, "poison": "park", "retry": Backoff(2, 0.001)}
         if run.is_async:
             member = self.client.read_model(name, clear=clear, **options)(handle)
