@@ -163,7 +163,7 @@ def _check_search_path(given: dict[str, str]) -> None:
     paths = _SEARCH_PATH_OPTION.findall(given.get("options", ""))
     paths += [value for name, value in given.items() if name.lower() == "search_path"]
     names = (name.strip("\"' \\") for name in (paths[-1] if paths else "").split(","))
-    first = next((name for name in names if name not in ("", "$user")), SCHEMA)
+    first = next((name for name in names if name not in ("", "$user", "pg_catalog", "pg_temp")), SCHEMA)
     if "schema" not in given and first not in ("public", SCHEMA):
         raise ValueError(
             f"search_path={first} does not select a store, so all such addresses would share one. Add the"

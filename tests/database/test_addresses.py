@@ -62,7 +62,9 @@ def test_a_search_path_that_seems_to_select_a_store_is_refused(address):
     assert Store(with_schema(address, "north")).target.schema == "north"
 
 
-@pytest.mark.parametrize("path", ["public", '"$user",%20public', "public,extensions", "allsource", ""])
+@pytest.mark.parametrize(
+    "path", ["public", '"$user",%20public', "public,extensions", "pg_catalog,public", "allsource", ""]
+)
 def test_a_search_path_that_names_no_tenant_is_accepted(path):
     assert Store(f"{URL}?search_path={path}").target.schema == "allsource"
 
