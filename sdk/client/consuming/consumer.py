@@ -31,7 +31,7 @@ from allsource.client.consuming.outages import ProbedConnections
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.positions import EventCalls, Positions, mark_positions
 from allsource.client.consuming.release import check_held
-from allsource.client.consuming.results import check_has_run
+from allsource.client.consuming.results import finish, may_be_async
 from allsource.client.consuming.retry import RetryAbandoned, aligned, pause, persist
 from allsource.client.consuming.shared_names import checking_group_name
 from allsource.client.consuming.shared_state import Backlog, SharedState
@@ -43,7 +43,7 @@ from allsource.storage.appending.contexts import CONTEXT, derived, only
 from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.groups.group_records import defining, read_definition
 from allsource.storage.model.appends.append_context import NO_CONTEXT, AppendContext, caused_by
-from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.errors import (
     AllsourceError,
     EventsDeleted,
@@ -274,8 +274,8 @@ class Consumer[H: Callable[..., Any]]:
         *,
         positions_of: Callable[[Options, ProbedConnections | None], Positions] = mark_positions,
     ) -> None:
-        """Raises `InvalidRequest` unless the handler is an `async def`."""
-        if not is_async(handler):
+        """Raises `InvalidRequest` for a handler that would block the event loop."""
+        if not may_be_async(handler):
             raise InvalidRequest(
                 f"{describe_value(handler)} is not an `async def`: make it one, or use"
                 " `BlockingClient`, which "
@@ -655,7 +655,7 @@ class Consumer[H: Callable[..., Any]]:
 
         async def checked(event: Event, connection: object) -> None:
             if (result := await routed(event, connection)) is not None:
-                check_has_run(result)
+                await finish(result)
 
         in_thread = getattr(self.handler, "__in_thread__", None)
         return EventCalls(checked, call, partial(is_releasing, self), in_thread)
@@ -676,7 +676,7 @@ class Consumer[H: Callable[..., Any]]:
             with batch_handler(), only(CONTEXT.get() or NO_CONTEXT), call_of(events, context) as call:
                 try:
                     running[call] = work = handler(events, context)
-                    check_has_run(await (calls.with_timeout(call) if calls.cancels else work))
+                    await finish(await (calls.with_timeout(call) if calls.cancels else work))
                 except Exception as error:
                     if call.must_divide:
                         raise LastAttempt(_OVERLAPS, context.attempt, parks=False) from error
@@ -696,7 +696,8 @@ class Consumer[H: Callable[..., Any]]:
                 with call:
                     running[call] = work = handler(events[0], context)
                     if (result := await (calls.with_timeout(call) if calls.cancels else work)) is not None:
-                        check_has_run(result)
+                        running[call] = work = finish(result)
+                        await work
             finally:
                 running.pop(call, None)
                 CONTEXT.reset(token)

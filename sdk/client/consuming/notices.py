@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from allsource.client.consuming.options import Options
+from allsource.client.consuming.results import as_async
 from allsource.client.errors import Park
 from allsource.storage.model.deletion.stored_errors import UNHANDLED_ERASURE
 from allsource.storage.model.events import Event
@@ -16,7 +17,8 @@ Handler = Callable[[Any, Any], Awaitable[object]]
 
 def routing_notices(handler: Handler, options: Options) -> Handler:
     """What the member calls in place of the handler. Without `on_erased`, it raises `Park` at a notice."""
-    on_erased = options.on_erased
+    handler = as_async(handler)
+    on_erased = as_async(options.on_erased) if callable(options.on_erased) else options.on_erased
 
     def route(given: Event | list[Event], second: object) -> Awaitable[object]:
         events = given if isinstance(given, list) else [given]

@@ -6,7 +6,8 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
-from allsource.storage.model.arguments import describe_value, flag, is_async, seconds, whole_number
+from allsource.client.consuming.results import may_be_async
+from allsource.storage.model.arguments import describe_value, flag, seconds, whole_number
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.deletion.deletions import TYPES as RECORD_TYPES
 from allsource.storage.model.errors import InvalidRequest
@@ -258,7 +259,7 @@ class Options(NamedTuple):
             raise InvalidRequest("on_erased needs a table. Without one, pass notices=True")
         if self.selection.notices:
             raise InvalidRequest("with notices=True the handler gets all notices, so leave out on_erased")
-        if self.on_erased != "keep" and not (self.is_read_model and is_async(self.on_erased)):
+        if self.on_erased != "keep" and not (self.is_read_model and may_be_async(self.on_erased)):
             allowed = (
                 "a function of the handler's kind (plain or `async def`), or " if self.is_read_model else ""
             )

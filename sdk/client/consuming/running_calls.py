@@ -24,6 +24,7 @@ from typing import Any
 from allsource.client.consuming.log import LOG, named
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.outages import LATE_S, Database, HandlerTimeout, Probed
+from allsource.client.consuming.results import finish
 from allsource.client.consuming.retry import pause
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.errors import Park, PartitionLost, RetryAfter
@@ -128,8 +129,8 @@ class RunningCalls:
         self.probes: set[asyncio.Task[Probed]] = set()
         """The member cancels them at the end of its run."""
 
-    async def with_timeout(self, call: HandlerCall) -> object:
-        """Await a call. After its timeout, raises `HandlerTimeout` even if the handler returns."""
+    async def with_timeout(self, call: HandlerCall) -> None:
+        """Await a call and its result. After the timeout, raises `HandlerTimeout` even if it returns."""
         loop, timeout_s = asyncio.get_running_loop(), self._options.handler_timeout_s
         assert timeout_s is not None
         began, requests = loop.time(), Durations()
@@ -150,7 +151,9 @@ class RunningCalls:
         try:
             with requests.recording():
                 async with limit:
-                    result = await self.coroutines[call]
+                    if (result := await self.coroutines[call]) is not None:
+                        self.coroutines[call] = work = finish(result)
+                        await work
         except Exception as error:
             if not limit.expired() or isinstance(error, Park | RetryAfter | PartitionLost):
                 raise
@@ -161,7 +164,6 @@ class RunningCalls:
             _TIMER.reset(token)
         if limit.expired():
             raise timeouts[0]
-        return result
 
     async def _probe(self, began: float, *, was_late: bool) -> Probed:
         now = asyncio.get_running_loop().time

@@ -10,6 +10,7 @@ import inspect
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from types import CodeType
 from typing import Any, NamedTuple
 
 from allsource.storage.model.errors import InvalidRequest
@@ -58,12 +59,17 @@ def _collect_code(handler: Any, found: set[object]) -> None:
         _collect_code(handler.__func__, found)
     elif not inspect.isfunction(handler):
         found.add(type(handler))
-    elif handler.__code__ not in found:
-        found.add(handler.__code__)
+    elif (code := _without_lines(handler.__code__)) not in found:
+        found.add(code)
         for cell in handler.__closure__ or ():
             with suppress(ValueError):  # the variable has no value yet
                 if inspect.isfunction(held := cell.cell_contents) or inspect.ismethod(held):
                     _collect_code(held, found)
+
+
+def _without_lines(code: CodeType) -> object:
+    """A program may write the same lambda for each member."""
+    return code.co_filename, code.replace(co_firstlineno=1, co_linetable=b"")
 
 
 def _name_of(handler: Any) -> str:

@@ -5,11 +5,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
-from allsource.client.consuming.results import check_has_run
+from allsource.client.consuming.results import check_has_run, finish, may_be_async
 from allsource.client.read_models.driver import Driver, Statement
-from allsource.client.read_models.open_transaction import ended_by_handler, run_blocking
+from allsource.client.read_models.open_transaction import CannotShare, ended_by_handler, run_blocking
+from allsource.client.read_models.settings_watch import Watch, watching
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest
 
@@ -18,7 +20,7 @@ _NO_EVENT: Any = None
 
 def check_clear(clear: object, driver: Driver, *, in_threads: bool) -> None:
     """Raise `InvalidRequest` unless it can be called. SQLite in the event loop takes both kinds."""
-    if in_threads if is_async(clear) else driver.is_awaited:
+    if in_threads if is_async(clear) else driver.is_awaited and not may_be_async(clear):
         kind = "a plain function" if in_threads else "an `async def`"
         raise InvalidRequest(f"clear must be {kind}, as the handler is, not {describe_value(clear)}")
 
@@ -48,16 +50,27 @@ class DeclaredClear:
             await driver.threads.call(lambda: run_blocking(self._transact(driver, statements)))
 
     async def _transact(self, driver: Driver, statements: Sequence[Statement]) -> None:
+        """The table can learn something about another connection, and ask for the call again."""
+        while True:
+            with watching() as watch, suppress(CannotShare):
+                await self._transact_once(driver, statements, watch)
+                return
+
+    async def _transact_once(self, driver: Driver, statements: Sequence[Statement], watch: Watch) -> None:
         has_cleared = False
         async with driver.open() as opened:
             for statement in statements:
                 await opened.send(statement)
             async with opened.guarded(is_sqlite=driver.is_sqlite):
-                await opened.call(self._as_handler, _NO_EVENT)
+                with watch:
+                    await opened.call(self._as_handler, _NO_EVENT)
             has_cleared = True
         if not has_cleared:  # the library has swallowed the exception, as psycopg does with its `Rollback`
             raise ended_by_handler()
 
     async def _as_handler(self, _: object, connection: Any) -> None:
         result = self._clear(connection)
-        check_has_run(await result if inspect.isawaitable(result) else result, "clear")
+        if self._is_awaited or is_async(self._clear):
+            await finish(result, "clear")
+        else:
+            check_has_run(await result if inspect.isawaitable(result) else result, "clear")

@@ -18,7 +18,7 @@ from typing import Any, TypeGuard
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Options, ParkingTable, start_row
 from allsource.client.consuming.positions import cannot_rebuild
-from allsource.client.consuming.results import check_has_run
+from allsource.client.consuming.results import as_async, check_has_run, finish, may_be_async
 from allsource.client.consuming.store import Access
 from allsource.client.errors import PartitionLost
 from allsource.client.read_models.blocking_tables import OwnTable
@@ -118,17 +118,18 @@ def table_and_clear(options: Options, clear: object) -> tuple[RebuildableTable, 
     if clear is None:
         raise InvalidRequest(f"group {options.group!r} declares no `clear`, so pass one to `rebuild`")
     is_known = rows is not None or isinstance(table, OwnTable)  # another class decides how it calls `clear`
-    if not callable(clear) or (is_known and is_async(clear) != is_awaited):
+    is_of_its_kind = may_be_async(clear) if is_awaited else not is_async(clear)
+    if not callable(clear) or (is_known and not is_of_its_kind):
         kind = "an `async def`" if is_awaited else "a plain function"
         raise InvalidRequest(f"clear must be {kind} that takes the connection, not {describe_value(clear)}")
-    return table, _checked(clear, may_be_awaited=not is_known)
+    return table, _checked(as_async(clear) if is_awaited else clear, may_be_awaited=not is_known)
 
 
 def _checked(clear: Callable[[Any], Any], *, may_be_awaited: bool) -> Callable[[Any], Any]:
     """Wrap the function, so that it raises if it leaves its work undone."""
 
     async def awaited(connection: object) -> None:
-        check_has_run(await clear(connection), "clear")
+        await finish(await clear(connection), "clear")
 
     def plain(connection: object) -> object:
         result = clear(connection)

@@ -242,7 +242,8 @@ class RetryingTable:
             raise RetryAbandoned
         return InvalidRequest(
             "the handler has called `advance` and returned, but its transaction has not committed. Commit"
-            " it, and catch a database's error only around a savepoint"
+            " it, and catch a database's error only around a savepoint. To ignore an event, return before"
+            " `advance`"
         )
 
     async def has_committed(self, context: Context) -> bool:

@@ -34,6 +34,13 @@ class Watch:
     must_repeat: bool = False
     """Whether the call has got `CannotShare`, which the handler may have caught."""
 
+    def __enter__(self) -> None:
+        """Surrounds a call."""
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if self.must_repeat and isinstance(error, Exception | None):
+            raise CannotShare
+
 
 _CURRENT: ContextVar[Watch | None] = ContextVar("allsource_settings_watch", default=None)
 
@@ -71,7 +78,7 @@ def share_no_transaction() -> None:
 
 
 def repeat_call() -> None:
-    """Raise `CannotShare` in the call for an event, so that the next transaction repeats it."""
+    """Raise `CannotShare` in the handler, so that the next transaction repeats the call."""
     if (watch := _CURRENT.get()) is not None:
         watch.must_repeat = True
         raise CannotShare

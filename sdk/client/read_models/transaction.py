@@ -197,13 +197,8 @@ class Transaction:
             if self._is_releasing(event.partition):
                 return
             self.calling, watch.has_earlier_events = at, number > 0
-            try:
+            with watch:
                 await self._call(opened, event, self._shares[at].context)
-            except Exception:
-                if not watch.must_repeat:
-                    raise
-            if watch.must_repeat:
-                raise CannotShare
             self.calling = None
             self.counts[at] += 1
             if self.is_abandoned:

@@ -5,7 +5,8 @@ import asyncio
 import functools
 import itertools
 import sqlite3
-from contextlib import closing
+from concurrent.futures import Future
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -25,6 +26,7 @@ from allsource.client.consuming.filter_gap import FilterGap, reads_of_difference
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
+from tests.support.stores import on_a_node
 from tests.typed.orders import order_types
 from tests.waiting import DEADLINE_S, until
 
@@ -456,7 +458,7 @@ async def test_a_blocking_handler_that_returns_its_work_stops_the_member(view, k
     "options", [{}, {"batch": 5, "ordered": True}, {"concurrency": 2, "handler_timeout_s": 60}, None]
 )
 async def test_an_async_handler_may_return_a_value_and_not_its_work(client, view, options):
-    results = [coroutine]
+    results = [generator]
 
     async def handle(event, context):
         return results[0]()
@@ -470,6 +472,80 @@ async def test_an_async_handler_may_return_a_value_and_not_its_work(client, view
     await until_state(client, lambda state: (state.lag, state.parked) == (6, 0) and state.failures)
     results[0] = list
     await work(client, member)
+
+
+class Itself:
+    """As the object of an asynchronous ORM."""
+
+    def __await__(self):
+        yield from ()
+        return self
+
+
+def returning(make):
+    def wrap(work):
+        async def handle(*arguments):
+            return make(work(*arguments))
+
+        return handle
+
+    return wrap
+
+
+async def then(work, result):
+    await work
+    return result
+
+
+def ended_generator():
+    list(made := generator())
+    return made
+
+
+WRAPPERS = {
+    "lambda": lambda work: lambda *arguments: work(*arguments),
+    "decorator": lambda work: functools.partial(decorated(work)),
+    "coroutine": returning(lambda work: work),
+    "task": returning(asyncio.create_task),
+    "future": returning(lambda work: asyncio.run_coroutine_threadsafe(work, asyncio.get_running_loop())),
+    "object": returning(lambda work: then(work, Itself())),
+    "ended_generator": returning(lambda work: then(work, ended_generator())),
+}
+
+
+@on_a_node
+@pytest.mark.parametrize(
+    ("wrapper", "options"),
+    [
+        *((name, {}) for name in WRAPPERS),
+        *(("lambda", each) for each in ({"batch": 5}, {"handler_timeout_s": 60}, None)),
+    ],
+)
+async def test_a_call_lasts_until_its_returned_work_is_done(client, view, wrapper, options):
+    calls = []
+
+    async def fail_once(*_):
+        await asyncio.sleep(0)
+        calls.append(None)
+        if len(calls) == 1:
+            raise ValueError
+
+    declare = client.read_model if options is None else client.consumer
+    options = {"table": view.table} if options is None else options
+    await client.append(STREAMS[0], NewEvent.json("Paid"))
+    await work(client, declare("g", retry=Backoff(2, 0.001), **options)(WRAPPERS[wrapper](fail_once)))
+    assert len(calls) == 2
+
+
+def test_a_blocking_call_fails_with_the_future_that_it_returns():
+    failed = Future()
+    failed.set_exception(ValueError())
+    with MemoryNode(partitions=1) as node, node.blocking_client() as client:
+        client.append("order-1", NewEvent.json("Paid"))
+        member = client.consumer("g", poison="stop", retry=Backoff(1))(lambda *_: member.stop() or failed)
+        with suppress(HandlerFailed):
+            member.run()
+        assert client.group("g").state().lag == 1
 
 
 @pytest.mark.parametrize(

@@ -43,6 +43,8 @@ class Totals(Projection):
         (decorated(invoices), decorated(revenue), True),
         (partial(invoices), partial(revenue), True),
         (Projection().handle, Totals().handle, True),
+        (lambda *given: invoices(*given), lambda *given: revenue(*given), True),
+        (lambda *given: invoices(*given), lambda *given: invoices(*given), False),
         (invoices, invoices, False),
         (order_types().handler(invoices), order_types().handler(invoices), False),
         (from_a_factory([]), from_a_factory([]), False),
