@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.apps import apps
+from django.db import DEFAULT_DB_ALIAS, connections, router
 
 from allsource.django.conf import outbox_options
 from allsource.outbox import Outbox, OutboxAppend
@@ -28,7 +29,8 @@ def append(
     """`Outbox.append` on the database with the alias `using`. The append commits or rolls back with the
     enclosing `transaction.atomic()`, also a nested one. Outside of one, it commits at once.
 
-    Without `using`, it takes the default database, and raises `InvalidRequest` in a transaction of another.
+    Without `using`, it takes the default database, or else the only one in which your routers migrate the
+    outbox. It raises `InvalidRequest` if the append could be meant for the transaction of another database.
     """
     return Outbox(**outbox_options()).append(
         connections[_default_alias() if using is None else using],
@@ -42,17 +44,27 @@ def append(
 
 
 def _default_alias() -> str:
-    """`ATOMIC_REQUESTS` opens a transaction in each database, which says nothing about the append."""
+    """A transaction of another database says nothing about the append if the outbox's database has one
+    too, and the other has no outbox, or `ATOMIC_REQUESTS` has opened it."""
+    alias = DEFAULT_DB_ALIAS
+    if not _has_outbox(alias) and len(candidates := list(filter(_has_outbox, connections))) == 1:
+        alias = candidates[0]
     for other in connections.all(initialized_only=True):
-        if other.alias != DEFAULT_DB_ALIAS and (depth := _depth(other)):
+        if other is not connections[alias] and (depth := _depth(other)):
             is_of_request = depth == 1 and other.settings_dict["ATOMIC_REQUESTS"]
-            if not (is_of_request and _depth(connections[DEFAULT_DB_ALIAS])):
+            if not (_depth(connections[alias]) and (is_of_request or not _has_outbox(other.alias))):
                 raise InvalidRequest(
                     f"this append would not roll back with the open transaction of database"
-                    f" {other.alias!r}. Pass using={other.alias!r}, or using={DEFAULT_DB_ALIAS!r} for the"
-                    " outbox of the default database"
+                    f" {other.alias!r}. Pass using={other.alias!r}, or using={alias!r} for the outbox of"
+                    " that database"
                 )
-    return DEFAULT_DB_ALIAS
+    return alias
+
+
+def _has_outbox(alias: str) -> bool:
+    if not (router.routers and apps.is_installed("allsource.django")):
+        return True
+    return router.allow_migrate_model(alias, apps.get_registered_model("allsource", "OutboxRow"))
 
 
 def _depth(connection: Any) -> int:

@@ -6,7 +6,6 @@ requests. So a thread closes its connections after a failure, which replaces a s
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import copy_context
@@ -25,13 +24,10 @@ from allsource.client.read_models.settings_watch import note
 from allsource.client.read_models.tables import _CREATE, TABLE, SqlTable
 from allsource.client.read_models.threads import Threads
 from allsource.django.connections import replace_pooled, return_pooled
+from allsource.django.other_aliases import OtherAliases, refuse_writes_beside
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
-
-_WRITES = re.compile(
-    r"\b(INSERT\s+(OR\s+\w+\s+)?INTO|UPDATE\s+\S+\s+SET|DELETE\s+FROM|MERGE\s+INTO)\b", re.I
-)
 
 
 class DjangoTable(SqlTable):
@@ -54,14 +50,14 @@ class DjangoTable(SqlTable):
         self._sql_rows.advance(
             context, partial(self._sql_driver.send, connection), in_transaction=connection.in_atomic_block
         )
-        _guard_others(connection)
+        refuse_writes_beside(connection)
 
 
 class _DjangoDriver(BlockingDriver):
     def __init__(self, using: str) -> None:
         threads = Threads(connections.close_all, THREADS_MAX, return_pooled)
         super().__init__(connections[using].vendor, threads)
-        self._using = using
+        self._using, self._others = using, OtherAliases()
 
     async def replace_connections(self) -> None:
         """The table's threads hold a connection each. A handler's thread closes its own when it fails."""
@@ -83,7 +79,7 @@ class _DjangoDriver(BlockingDriver):
                     is_usable=lambda: (
                         not connection.needs_rollback and len(connection.atomic_blocks) == depth
                     ),
-                    invoke=_call,
+                    invoke=partial(_call, self._others),
                 )
 
     def send(self, connection: Any, statement: Statement) -> Outcome:
@@ -96,38 +92,11 @@ def _execute(execute: Callable[..., Any], sql: Any, parameters: Any, many: bool,
     return execute(sql, parameters, many, context)
 
 
-class _WriteGuard:
-    """An execute wrapper for this thread's other databases. While a position's transaction is open, a write
-    there would commit apart from it, and be repeated."""
-
-    def __init__(self, own: Any) -> None:
-        self._own, self._blocks = own, own.atomic_blocks[-1:]
-
-    def __call__(
-        self, execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any
-    ) -> Any:
-        if any(block in self._own.atomic_blocks for block in self._blocks) and _WRITES.search(str(sql)):
-            alias = context["connection"].alias
-            raise InvalidRequest(
-                f"a read model writes only to the database of its table, and not to {alias!r}. Pass"
-                f" DjangoTable(using={alias!r}), or write in `transaction.on_commit`"
-            )
-        return execute(sql, parameters, many, context)
-
-
-def _guard_others(own: Any) -> None:
-    """Django removes the last wrapper when a block ends, so the guard comes first."""
-    for other in connections.all():
-        if other.alias != own.alias:
-            kept = [each for each in other.execute_wrappers if not isinstance(each, _WriteGuard)]
-            other.execute_wrappers[:] = [_WriteGuard(own), *kept]
-
-
-async def _call(handler: Handler, event: Event, connection: Any) -> None:
+async def _call(others: OtherAliases, handler: Handler, event: Event, connection: Any) -> None:
     """Call the handler, and tie its `on_commit` callbacks to the call."""
     first = len(connection.run_on_commit)
-    _guard_others(connection)
-    await handler(event, connection)
+    with others.during_call(connection):
+        await handler(event, connection)
     context, callbacks = copy_context(), connection.run_on_commit
     callbacks[first:] = [
         (ids, partial(run_hook, context, each), *rest) for ids, each, *rest in callbacks[first:]

@@ -398,21 +398,38 @@ def test_a_worker_keeps_a_read_model_of_the_outbox(shop: Shop, node: MemoryNode,
 def test_a_read_model_reads_another_database_and_does_not_write_it(
     sqlite: Shop, node: MemoryNode, tmp_path: Path
 ) -> None:
-    sqlite.sql("CREATE TABLE seen (type text)")
-    Project(tmp_path, node, default=sqlite, reports=sqlite).run(
+    reports = Shop(f"sqlite:///{tmp_path}/reports.db")
+    reports.sql("CREATE TABLE seen (type text)")
+    project = Project(tmp_path, node, default=sqlite, reports=reports).configure(
         """
+        CACHES = {"default": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "c"}}
+
+        class Router:
+            def db_for_write(self, model, **_):
+                return "reports" if model._meta.app_label == "django_cache" else None
+
+            db_for_read = db_for_write
+
+        DATABASE_ROUTERS = [Router()]
+        """
+    )
+    project.run(
+        """
+        from django.core.cache import cache
         from django.db import connections, transaction
         from allsource import Backoff, HandlerFailed
         from allsource.django import DjangoTable, new_client
 
         call_command("migrate")
+        call_command("createcachetable", database="reports")
         client, read = new_client(), []
         client.append("order-1", NewEvent.json("Placed"))
 
         @client.read_model("seen", table=DjangoTable(), poison="stop", retry=Backoff(attempts=1))
         def see(event, connection):
             with connections["reports"].cursor() as cursor:
-                read.append(cursor.execute("SELECT 1").fetchone())
+                cache.set("last", event.type)
+                read.append(cursor.execute("SELECT 'delete from'").fetchone())
                 cursor.execute("INSERT INTO seen VALUES (%s)", [event.type])
 
         @client.consumer("own", table=DjangoTable(), poison="stop", retry=Backoff(attempts=1))
@@ -426,9 +443,96 @@ def test_a_read_model_reads_another_database_and_does_not_write_it(
                 member.run()
             except HandlerFailed as error:
                 assert read and "DjangoTable(using='reports')" in str(error), error
+        assert cache.get("last") == "Placed"
         """
     )
-    assert sqlite.sql("SELECT * FROM seen") == []
+    assert reports.sql("SELECT * FROM seen") == []
+
+
+COUNTS_THROUGH_OTHER = """
+    import threading
+    from allsource import Backoff
+    from allsource.django import DjangoTable, new_client
+
+    call_command("migrate")
+    client, failed = new_client(), []
+    client.append("order-1", [NewEvent.json("Placed", number) for number in range(4)])
+
+    def clear(_):
+        connections[WRITER].cursor().execute("DELETE FROM seen")
+
+    client.read_model("seen", table=DjangoTable(), clear=clear)(lambda *_: None).rebuild()
+
+    @client.read_model("seen", table=DjangoTable(), poison="stop", retry=Backoff(2, 0.001))
+    def see(event, _):
+        with connections["other"].cursor() as cursor:
+            cursor.execute("SELECT count(*) FROM seen")
+            (earlier,) = cursor.fetchone()
+        with transaction.atomic(WRITER), connections[WRITER].cursor() as cursor:
+            cursor.execute("INSERT INTO seen VALUES (%s)", [earlier])
+        if event.json() == 2 and not failed:
+            failed.append(event)
+            raise ValueError
+
+    running = threading.Thread(target=see.run)
+    running.start()
+    try:
+        client.group("seen").caught_up(timeout_s=60)
+    finally:
+        see.stop()
+        running.join()
+"""
+
+
+def count_through_other(project: Project, shop: Shop, writer: str) -> None:
+    project.run(f"WRITER = {writer!r}" + dedent(COUNTS_THROUGH_OTHER))
+    assert shop.sql("SELECT earlier FROM seen ORDER BY 1") == [(number,) for number in range(4)]
+
+
+def test_a_second_alias_with_the_same_settings_is_in_the_transaction(
+    shop: Shop, node: MemoryNode, tmp_path: Path
+) -> None:
+    shop.sql("CREATE TABLE seen (earlier int)")
+    count_through_other(Project(tmp_path, node, default=shop, other=shop), shop, "other")
+
+
+def test_a_read_with_other_settings_sees_the_earlier_events(
+    sqlite: Shop, node: MemoryNode, tmp_path: Path
+) -> None:
+    sqlite.sql("CREATE TABLE seen (earlier int)")
+    project = Project(tmp_path, node, default=sqlite, other=sqlite)
+    count_through_other(
+        project.configure('DATABASES["other"]["OPTIONS"] = {"timeout": 9}'), sqlite, "default"
+    )
+
+
+def test_an_append_follows_the_routers_to_the_only_outbox(
+    sqlite: Shop, node: MemoryNode, tmp_path: Path
+) -> None:
+    legacy = Shop(f"sqlite:///{tmp_path}/legacy.db")
+    project = Project(tmp_path, node, default=legacy, orders=sqlite).configure(
+        """
+        class Router:
+            def allow_migrate(self, db, app_label, **_):
+                return db == "orders"
+
+        DATABASE_ROUTERS = [Router()]
+        """
+    )
+    project.run(
+        """
+        import pytest
+        from allsource import InvalidRequest
+
+        with transaction.atomic("orders"):
+            append("order-1", NewEvent.json("Placed"))
+            with transaction.atomic():
+                append("order-1", NewEvent.json("Paid"))
+        with transaction.atomic(), pytest.raises(InvalidRequest):
+            append("order-1", NewEvent.json("Sent"))
+        """
+    )
+    assert (sqlite.rows(), legacy.rows()) == (2, 0)
 
 
 def test_working_needs_a_test_database_and_reports_a_failed_consumer(

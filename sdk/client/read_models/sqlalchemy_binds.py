@@ -10,18 +10,18 @@ Any other engine keeps its own connection, which may only read (`other_connectio
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, NestedTransaction
 from sqlalchemy.event import listen
+from sqlalchemy.util.concurrency import in_greenlet
 
 from allsource.client.read_models.other_connections import Destination, destination_of, writes
 from allsource.client.read_models.settings_watch import (
     changes_settings,
     note,
-    repeat_call,
     share_no_transaction,
 )
 from allsource.storage.model.errors import InvalidRequest
@@ -59,13 +59,15 @@ def other_engine(bind: Any) -> InvalidRequest:
 class Binds:
     """For one transaction, in which one session is active at a time."""
 
-    def __init__(self, connection: Any, destinations: dict[Any, Destination]) -> None:
+    def __init__(self, connection: Any, destinations: MutableMapping[Any, Destination]) -> None:
         """`destinations` is the table's memory of other engines, by their pools."""
         self._connection, self._destinations = connection, destinations
         self._aliases: dict[Any, Any] = {}
         self._settings: dict[Any, list[object]] = {}
         """For the connection and its aliases, the statements of this call that have changed a setting."""
         self._separate: list[Any] = []
+        self._compared: set[Any] = set()
+        """Other pools of the table's database. The next transaction may find a standby there."""
         self.refusal: InvalidRequest | None = None
         """It fails the call even if the handler has caught it."""
         connection.begin_nested = partial(_Savepoint, connection)
@@ -82,7 +84,7 @@ class Binds:
             each.close()
 
     def route(self, bind: Any) -> Any:
-        """What a session uses in place of the bind that it has chosen."""
+        """What a session uses in place of the bind that it has chosen. Raises `CannotShare`."""
         own = self._connection.engine
         if bind is own or bind is self._connection:
             return self._connection
@@ -90,10 +92,29 @@ class Binds:
             return self._aliases[bind]
         if isinstance(bind, Connection):
             raise self._refuse(other_engine(bind))
-        if self._destinations.get(bind.pool) is Destination.STANDBY:
+        if is_variant(bind, own):
+            return self._alias_of(bind, bind)
+        if self._destination_of(bind) is Destination.STANDBY:
             schemas = bind.get_execution_options().get("schema_translate_map")
             return self._alias_of(bind, own.execution_options(schema_translate_map=schemas))
-        return self._alias_of(bind, bind) if is_variant(bind, own) else bind
+        return bind
+
+    def _destination_of(self, engine: Any) -> Destination | None:
+        """None if it does not matter. Raises `CannotShare`."""
+        pool, dialect = engine.pool, engine.dialect
+        if pool in self._destinations or dialect.name != self._connection.dialect.name:
+            return self._destinations.get(pool)
+        if pool in self._compared or (dialect.is_async and not in_greenlet()):
+            return None  # outside a greenlet, the handler has called `get_bind`, and sends no statement
+        with engine.connect() as other:
+            own = self._without_listeners(self._connection.engine)
+            destination = destination_of(dialect.name, partial(_ask, own), partial(_ask, other))
+        if destination in (Destination.OTHER_DATABASE, Destination.STANDBY):
+            self._destinations[pool] = destination
+        else:
+            self._compared.add(pool)
+            share_no_transaction()
+        return destination
 
     def _without_listeners(self, engine: Any) -> Any:
         alias = Connection(engine, self._connection.connection, _has_events=False, _allow_revalidate=False)
@@ -129,22 +150,11 @@ class Binds:
             )
 
     def after_begin(self, connection: Any) -> None:
-        """Prepare a connection that a session has taken. Raises `CannotShare`."""
+        """Prepare a connection that a session has taken."""
         if connection is self._connection or connection in self._aliases or connection in self._separate:
             return
         self._separate.append(connection)
-        pool, dialect = connection.engine.pool, connection.dialect.name
-        destination = self._destinations.get(pool, Destination.OTHER_DATABASE)
-        if pool not in self._destinations and dialect == self._connection.dialect.name:
-            own = self._without_listeners(self._connection.engine)
-            destination = destination_of(dialect, partial(_ask, own), partial(_ask, connection))
-        if destination in (Destination.OTHER_DATABASE, Destination.STANDBY):
-            self._destinations[pool] = destination
-        else:  # not remembered, because the address may lead to a standby later
-            share_no_transaction()
-        if destination is Destination.STANDBY:
-            repeat_call()
-        if dialect == "postgresql":  # for the functions that a query calls
+        if connection.dialect.name == "postgresql":  # for the functions that a query calls
             _ask(connection, "SELECT set_config('transaction_read_only', 'on', true)")
         listen(connection, "before_cursor_execute", self._check_reads)
 

@@ -76,7 +76,7 @@ class SessionFactory:
             )
         self._maker, self._engine = maker() if given is True else given, engine
         self.is_awaited = is_awaited
-        self.destinations: dict[Any, Destination] = {}
+        self.destinations = weakref.WeakKeyDictionary[Any, Destination]()
         """See `Binds`."""
         options = self._maker.kw
         named = [each for each in (options.get("bind"), *(options.get("binds") or {}).values()) if each]

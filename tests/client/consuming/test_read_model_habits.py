@@ -455,6 +455,16 @@ async def test_a_read_from_a_lagging_standby_sees_the_earlier_events(app, server
     assert (sorted(rows), errors) == ([11 * number for number in range(EVENTS)], [])
 
 
+@pytest.mark.parametrize("kind", ["asyncpg"])
+@pytest.mark.parametrize("is_declared", [True, False])
+async def test_a_clear_can_be_a_lambda_that_returns_a_coroutine(app, is_declared):
+    options = {"clear": lambda connection: connection.execute("DELETE FROM applied")}
+    member = app.client.read_model("g", table=app.view.table, **options if is_declared else {})
+    app.view.query(INSERT(7))
+    await member(lambda *_: None).rebuild(**{} if is_declared else options)
+    assert app.view.applied == []
+
+
 @pytest.mark.parametrize("kind", ENGINES[:1])
 async def test_a_clear_can_use_several_schemas(app):
     def clear(session):
