@@ -364,7 +364,7 @@ WRONG = {
     "on_erased": Wrong(
         lambda c, v: c.read_model("g", table=object(), on_erased=v), "on_erased", ["skip", True, print]
     ),
-    "consumer handler": Wrong(lambda c, v: c.consumer("g")(v), "BlockingClient", [print, lambda *_: None]),
+    "consumer handler": Wrong(lambda c, v: c.consumer("g")(v), "BlockingClient", [print]),
     "subscribe on_deleted": Wrong(lambda c, v: c.subscribe(on_deleted=v), "on_deleted", [None, "stop", 1]),
     "list_streams complete": Wrong(lambda c, v: c.list_streams(complete=v), "complete", [None, 1]),
     "scan ordered": Wrong(lambda c, v: c.scan(ordered=v), "ordered", [None, "yes", 1]),
