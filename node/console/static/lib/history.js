@@ -71,7 +71,7 @@ export function unseenMs(response, from) {
 
 /** A node lists itself as down, without a fault, for the time in which its process did not run. */
 function pausesOf({ node, changes, now_ms: now }) {
-  const track = changes.filter((change) => change.node === node).map((change) => ({ time: change.time_ms, value: stateOf(change) }));
+  const track = changes.filter((change) => change.node === node).map(({ time_ms: time, state, fault }) => ({ time, value: fault || state }));
   return spans(track, now).filter((span) => span.value === "down").map((span) => ({ ...span, node }));
 }
 
