@@ -141,7 +141,7 @@ WRONG = {
         lambda c, v: c.read_tag(v), "tag", ["{a}", "a}", "", "a\n", "a" * 127, "\ud800", *NO_TEXT]
     ),
     "read_tag from": Wrong(
-        lambda c, v: c.read_tag("t", from_number=v),
+        lambda c, v: c.read_tag("t", from_number=v, backward=True),
         "from_number",
         [value for value in NO_NUMBER if value is not None],
     ),
@@ -198,7 +198,7 @@ WRONG = {
     ),
     "read_stream stream": Wrong(lambda c, v: c.read_stream(v), "stream", NO_STREAM),
     "read_stream from": Wrong(
-        lambda c, v: c.read_stream("s", from_version=v),
+        lambda c, v: c.read_stream("s", from_version=v, backward=True),
         "from_version",
         [value for value in NO_NUMBER if value is not None],
     ),
@@ -230,7 +230,7 @@ WRONG = {
     "stream_info token": Wrong(lambda c, v: c.stream_info("s", token=v), "token", NO_TOKEN),
     "stream_info timeout": Wrong(lambda c, v: c.stream_info("s", timeout_s=v), "timeout_s", NO_TIMEOUT),
     "stream stream": Wrong(lambda c, v: c.stream(v), "stream", NO_STREAM),
-    "stream from": Wrong(lambda c, v: c.stream("s", from_version=v), "from_version", [0, -1, "1", 2**63]),
+    "stream from": Wrong(lambda c, v: c.stream("s", from_version=v), "from_version", [-1, "1", 2**63]),
     "stream page": Wrong(lambda c, v: c.stream("s", page=v), "page", NO_NUMBER),
     "stream backward": Wrong(lambda c, v: c.stream("s", backward=v), "backward", [1, None]),
     "stream types": Wrong(lambda c, v: c.stream("s", types=v), "type", NO_TYPES),
@@ -242,7 +242,7 @@ WRONG = {
         lambda c, v: c.read_partition(v), "partition", [-1, 32, 10**5000, True, "1", 1.0, None]
     ),
     "read_partition from": Wrong(
-        lambda c, v: c.read_partition(11, from_position=v),
+        lambda c, v: c.read_partition(11, from_position=v, backward=True),
         "from_position",
         [value for value in NO_NUMBER if value is not None],
     ),

@@ -220,6 +220,10 @@ class ReadingContract:
             assert len(await events.get_streams_by_partition(partition, limit=limit)) == streams
             assert len(await events.list_streams(limit=limit)) == streams
             assert len(await events.read_stream(names[0], limit=limit)) == 2
+        assert await events.read_stream(names[0], from_version=0) == await events.read_stream(names[0])
+        assert await events.read_partition(partition, from_position=0) == await events.read_partition(
+            partition
+        )
         for bad in (0, -1, 2**63, True, "2", 2.0):
             limited: dict[str, Any] = {"limit": bad}
             for refused in (
@@ -227,8 +231,12 @@ class ReadingContract:
                 events.read_partition(partition, **limited),
                 events.get_streams_by_partition(partition, **limited),
                 events.list_streams(**limited),
-                events.read_stream(names[0], **{**limited, "limit": 1, "from_version": bad}),
-                events.read_partition(partition, **{**limited, "limit": 1, "from_position": bad}),
+                events.read_stream(
+                    names[0], **{**limited, "limit": 1, "from_version": bad, "backward": True}
+                ),
+                events.read_partition(
+                    partition, **{**limited, "limit": 1, "from_position": bad, "backward": True}
+                ),
             ):
                 with pytest.raises(InvalidRequest, match=r"^(limit|from_version|from_position) must be"):
                     await refused

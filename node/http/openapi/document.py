@@ -66,7 +66,7 @@ _KEYS = (
         STANDARD_KEY_HEADER,
         "header",
         "A unique value, such as a UUID. It makes a second copy of this request harmless.",
-        {"type": "string", "minLength": 1},
+        {"type": "string"},
     ),
 )
 _CLOCK_RETURNED = {
