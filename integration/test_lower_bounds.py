@@ -118,7 +118,8 @@ def test_the_smoke_tests_pass_with_the_oldest_dependencies(tmp_path):
     installed, bounds = install("lower-bounds", tmp_path), lower_bounds()
     assert {name: installed.get(name) for name in bounds} == bounds, "run scripts/lock --keep"
     further = FURTHER_TESTS if os.environ.get(ALL_VARIABLE) else ("-m", "not slow and not tooling")
-    assert_tests_pass(tmp_path, *SMOKE_TESTS, *further)
+    of_botocore = "-Wignore:datetime.datetime.utcnow:DeprecationWarning"
+    assert_tests_pass(tmp_path, of_botocore, *SMOKE_TESTS, *further)
 
 
 @pytest.mark.timeout(900)  # many tests in one
