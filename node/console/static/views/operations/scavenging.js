@@ -59,7 +59,7 @@ function alternatives() {
   }
   return empty("Scavenging needs the role admin", ["Nodes remove deleted events from their files in the background. To do it now, run ",
     code("allsource scavenge"), " beside the cluster's config file, or sign in as a user with that role. Without users, open the link that ",
-    code("allsource launch"), " prints."]);
+    code("allsource config console-link"), " prints."]);
 }
 
 /** Send the two requests of a scavenge (rule 143). A node that is down leads no partition, so it has nothing to prepare. */
