@@ -35,6 +35,10 @@ class _NeverSuspending:
     def __init__(self, store: Blocking) -> None:
         self._store = store
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """`pickle` would otherwise call `__getattr__` before there is a store."""
+        return type(self), (self._store,)
+
     def __getattr__(self, name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
         method = getattr(self._store, name)
 

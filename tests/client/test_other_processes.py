@@ -3,12 +3,26 @@
 import multiprocessing
 import pickle
 import ssl
+from dataclasses import dataclass
 
 import pytest
 import trustme
 
 from allsource import BlockingClient, NewEvent, tls_context
 from allsource.testing.node import MemoryNode
+from allsource.typed import BlockingAggregate, BlockingTyped, EventTypes
+
+types = EventTypes()
+
+
+@types.register("Paid")
+@dataclass
+class Paid:
+    amount: int
+
+
+def add(total, event):
+    return total + event.amount
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +59,15 @@ async def test_an_open_client_arrives_unopened(node):
         await client.append("async", NewEvent.json("First"))
         async with sent(client) as received:
             assert (await received.stream_info("async")).current_version == 1
+
+
+def test_the_typed_wrappers_of_a_used_client_can_be_sent(node):
+    with node.blocking_client(timeout_s=60) as client:
+        typed, totals = BlockingTyped(client, types), BlockingAggregate(client, types, int, add)
+        typed.append("typed", Paid(1))
+        totals.update("typed", lambda _: [Paid(2)])
+        sent(typed).append("typed", Paid(4))
+        assert sent(totals).load("typed").state == 7
 
 
 def test_a_tls_context_arrives_with_its_files_and_settings(tmp_path):
