@@ -95,9 +95,12 @@ class _Rewriter:
         return msgspec.json.Decoder(rewritten, dec_hook=self._hook).decode
 
     def _hook(self, cls: Any, value: object) -> object:
-        if isinstance(cls, _StandIn):
+        if not isinstance(cls, _StandIn):
+            return self._other_hook(cls, value)
+        try:
             return cls.decode(msgspec.json.encode(value))
-        return self._other_hook(cls, value)
+        except msgspec.ValidationError as error:  # msgspec adds the place only to other errors
+            raise ValueError(str(error)) from None
 
     def _rewritten(self, annotation: Any) -> Any:
         origin, arguments = get_origin(annotation), get_args(annotation)
