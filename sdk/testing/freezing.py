@@ -73,7 +73,7 @@ def check_clock() -> None:
         time.sleep(0.001)
     raise InvalidRequest(
         "time.monotonic is frozen, so the test's node would wait forever. Freeze the time with time-machine"
-        " or freezegun 1.5, and do not replace time.monotonic"
+        " 3 or freezegun 1.5, and do not replace time.monotonic"
     )
 
 
