@@ -1,7 +1,7 @@
 """Keeps Alembic's autogenerate from dropping allsource's tables, which an application's metadata may lack.
 
 Alembic 1.18 and later load this module by its entry point, in every project that has installed allsource.
-Earlier releases get it when `env.py` imports it. Nothing changes in the database, so a deliberate
+Before 1.18, Alembic gets it when `env.py` imports it. Nothing changes in the database, so a deliberate
 `DROP TABLE` or `drop_all` works.
 """
 

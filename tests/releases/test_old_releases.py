@@ -27,8 +27,9 @@ COMPARING = {
     "cluster/protocol/codec.py": "rejects a request of a later release",
     "config/version.py": "says which releases are refused",
     "sdk/client/calls.py": "repeats the same request, whose earlier attempt may have been stored",
+    "sdk/typed/commands.py": "lets a command without effect succeed on a node of the previous release",
 }
-"""The files with one line that `branches_in` finds, each with what it does instead of a fallback."""
+"""The files with one line that `branches_in` finds, each with what that line does."""
 
 _OLD = rf"0\.({'|'.join(map(str, range(1, PREVIOUS_RELEASE[1])))})(\.\d+)?(?!\.?\d)"
 _NOT_A_QUANTITY = r"(?!( (to|and|or) [\d.]+)?\s*(%|([mun]?s|seconds?|[KMG]i?B|cores?|times)\b))"
