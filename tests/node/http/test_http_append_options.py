@@ -90,7 +90,7 @@ BAD_PARTS: list[tuple[dict[str, Any], str]] = [
     ({"labels": [" a"]}, "labels"),
     ({"labels": ["x" * 129]}, "labels"),
     ({"labels": list(map(str, range(LABELS_MAX + 1)))}, "labels"),
-    ({"labels": ["a"], "events": [], "timers": [TIMER]}, "labels"),
+    ({"labels": ["a"], "events": [], "expected_version": 3}, "labels"),
     ({"events": []}, "events"),
     ({"cancel_timers": "a"}, "cancel_timers"),
     ({"cancel_timers": ["\n"]}, "cancel_timers"),

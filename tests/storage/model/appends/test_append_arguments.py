@@ -53,6 +53,16 @@ def test_labels_stay_with_their_parts_when_a_stream_is_only_checked() -> None:
     assert (request.labels, request.checks) == (((), ("y", "x")), (("b{t}", 3),))
 
 
+def test_an_append_of_timers_alone_may_have_labels() -> None:
+    timer = Timer("due", timedelta(seconds=1), EVENT)
+    alone = request_of(StreamAppend("a", [], timers=[timer], labels=["x"]))
+    beside_an_event = request_of(StreamAppend("a", NewEvent.json("Paid"), timers=[timer], labels=["x"]))
+    assert (
+        alone.timers == beside_an_event.timers != request_of(StreamAppend("a", [], timers=[timer])).timers
+    )
+    assert request_of(StreamAppend("a", [], cancel_timers=["due"], labels=["x"])).cancelled_timers
+
+
 def test_a_timer_is_due_at_a_time_or_after_a_delay() -> None:
     at = Timer("at", datetime(1970, 1, 1, 0, 0, 2, tzinfo=UTC), EVENT)
     after = Timer("after", timedelta(seconds=1), NewEvent.json("Late", {}))
@@ -68,7 +78,7 @@ def test_a_timer_is_due_at_a_time_or_after_a_delay() -> None:
     [
         StreamAppend("a", []),
         StreamAppend("a", [], 3),
-        StreamAppend("a", [], 3, labels=["x"], cancel_timers=["t"]),
+        StreamAppend("a", [], 3, labels=["x"]),
         StreamAppend("a", EVENT, labels="customer:7"),
         StreamAppend("a", EVENT, labels={"customer": "7"}),
         StreamAppend("a", EVENT, labels=[7]),
