@@ -11,14 +11,17 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 from functools import partial
+from types import get_original_bases
 from typing import (
     Annotated,
     Any,
     Final,
+    Generic,
     NotRequired,
     ReadOnly,
     Required,
     TypeAliasType,
+    TypeVar,
     Union,
     get_args,
     get_origin,
@@ -68,6 +71,25 @@ def _meaning(annotation: Any) -> Any:
     return getattr(annotation, "__supertype__", None)
 
 
+def _type_arguments(record: Any) -> dict[Any, Any]:
+    """What the type variables of a generic record and of its bases stand for."""
+    cls = get_origin(record) or record
+    arguments = dict(zip(getattr(cls, "__parameters__", ()), get_args(record), strict=False))
+    inherited: dict[Any, Any] = {}
+    for base in get_original_bases(cls) if isinstance(cls, type) else ():
+        if get_origin(base) is not Generic:
+            inherited |= _type_arguments(_applied(base, arguments))
+    return inherited | arguments
+
+
+def _applied(annotation: Any, arguments: dict[Any, Any]) -> Any:
+    """The annotation with these arguments in place of its type variables."""
+    if isinstance(annotation, TypeVar):
+        return arguments.get(annotation, annotation)
+    used = getattr(annotation, "__parameters__", ()) if get_origin(annotation) else ()
+    return annotation[*(arguments.get(each, each) for each in used)] if used else annotation
+
+
 def _leads_to_cycle(annotation: Any, aliases: tuple[Any, ...], records: set[Any]) -> bool:
     """`aliases` are being expanded. A record ends that, because msgspec analyses each only once."""
     origin = get_origin(annotation) or annotation
@@ -113,7 +135,7 @@ class _Rewriter:
         if origin in (Union, Annotated, Final):
             inner = tuple(map(self._rewritten, arguments))
         elif _leads_to_cycle(origin or annotation, (), set()):
-            return self._stand_in(origin or annotation, self._record_decoder)
+            return self._stand_in(annotation, self._record_decoder)
         else:
             inner = tuple(map(self._item, arguments))
         return origin[inner[0] if len(inner) == 1 else inner]
@@ -129,12 +151,16 @@ class _Rewriter:
             stand_in.decode = decoder(annotation)
         return self._stand_ins[key]
 
-    def _record_decoder(self, cls: Any) -> Callable[[bytes], Any]:
+    def _record_decoder(self, annotation: Any) -> Callable[[bytes], Any]:
+        cls, arguments = get_origin(annotation) or annotation, _type_arguments(annotation)
         config = getattr(cls, "__struct_config__", None)
         names = ("array_like", "tag", "tag_field", "forbid_unknown_fields")
         options = {name: getattr(config, name) for name in names if config}
         options.setdefault("array_like", issubclass(cls, tuple))
-        fields = [self._field(cls, field) for field in declared_fields(cls)]
+        fields = [
+            self._field(cls, field._replace(annotation=_applied(field.annotation, arguments)))
+            for field in declared_fields(cls)
+        ]
         decode = self._decoder(msgspec.defstruct(cls.__name__, fields, kw_only=True, **options))
         return partial(_constructed, cls, decode)
 

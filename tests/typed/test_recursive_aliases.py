@@ -109,3 +109,28 @@ async def test_a_state_with_such_an_alias_has_snapshots():
         )
         await hooks.update("s", lambda _: Received(PAYLOAD))
         assert await hooks.take("s") == await hooks.load("s") == (Received(PAYLOAD), 1)
+
+
+@dataclass(frozen=True)
+class Change[T]:
+    new: T
+    earlier: list[T]
+    extra: Json
+
+
+@dataclass(frozen=True)
+class DateChange(Change[date]):
+    pass
+
+
+@dataclass(frozen=True)
+class Rescheduled:
+    generic: Change[date]
+    inherited: DateChange
+
+
+def test_a_generic_record_keeps_its_type_arguments():
+    types, day = EventTypes(), date(2024, 3, 1)
+    types.register("Rescheduled")(Rescheduled)
+    value = Rescheduled(Change(day, [day], PAYLOAD), DateChange(day, [day], PAYLOAD))
+    assert types.to_value(types.to_event(value)) == value
