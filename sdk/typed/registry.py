@@ -439,7 +439,8 @@ class EventTypes[V]:
         if event.encoding != codec.encoding:
             raise UnreadableEvent(event, "its data is binary, and should be JSON, or the other way round")
         try:
-            value: V = decoded(codec, data, event.data)
+            # A text that an upcaster has left shows that it expected other values, and "false" is true.
+            value: V = decoded(codec, data) if data is event.data else codec.decode(data)
         except Exception as error:  # the class's own validation may raise anything
             cls = self._registered[schema.type].cls
             raise UnreadableEvent(

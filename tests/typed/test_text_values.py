@@ -105,15 +105,16 @@ def test_a_validator_of_pydantic_gets_the_text_that_it_accepts():
     assert read("pydantic", Annotated[int, cents], "12") == 1200
 
 
-def test_a_text_that_an_upcaster_has_computed_is_not_read():
+def test_an_upcaster_must_convert_the_texts_itself():
     def upcast(upcaster):
         types = types_with(Line, version=2)
         types.upcast("Row", 1)(upcaster)
         return types.to_value(NewEvent.json("Row", {"pairs": "5"}))
 
-    assert upcast(lambda data: {"count": data["pairs"]}) == Line(5)
-    with pytest.raises(UnreadableEvent):
-        upcast(lambda data: {"count": 2 * data["pairs"]})
+    assert upcast(lambda data: {"count": 2 * int(data["pairs"])}) == Line(10)
+    for unaware in (lambda data: {"count": 2 * data["pairs"]}, lambda data: {"count": data["pairs"]}):
+        with pytest.raises(UnreadableEvent):
+            upcast(unaware)
 
 
 def test_a_new_event_still_needs_a_number():
