@@ -52,7 +52,7 @@ from allsource.node.http.queries import (
     tag_in,
 )
 from allsource.node.http.responses import respond
-from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
+from allsource.node.http.submission import ServiceRoutes, effort_of
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.errors import (
     HistoryChanged,
@@ -63,7 +63,13 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.partition import partition_of, partitions_of
 from allsource.storage.model.queries import with_query
-from allsource.storage.model.reads.pages import PageRead, addressed_partition, newest_of, read_from
+from allsource.storage.model.reads.pages import (
+    PageRead,
+    addressed_partition,
+    newest_of,
+    of_types,
+    read_from,
+)
 from allsource.storage.model.stream_names.prefixes import given_prefix
 
 STREAMS_MAX = 1000
@@ -351,14 +357,18 @@ class ReadRoutes(ServiceRoutes):
         self, request: web.Request, read: PageRead, page: P
     ) -> P:
         """A filtered page ends after a bounded scan, however few events it has. Add the following pages,
-        as long as the limits of one page hold."""
-        left_ms = self.timer(request)
+        as long as the limits of one page hold. A page has whole chunks, so their other events take memory,
+        but do not count."""
+        left_ms, left, following = self.timer(request), read.limit, page
         for _ in self.rounds(request, _ROUNDS_MAX):
-            left = read.limit - sum(piece.take for piece in page.slices)
-            if not page.next_from or left <= 0 or size_of(page) > self.limits.read_bytes_max:
+            size = sum(piece.chunk.raw_size for piece in page.slices)
+            if not page.next_from or size > self.limits.read_bytes_max:
+                break
+            events = await connection_context_of(request).work(effort_of(following), following.events)
+            if (left := left - len(of_types(events, read.types, read.not_types))) <= 0:
                 break
             rest = read_from(read, page.next_from)._replace(limit=left)
-            following: P = await self.call(request, rest, type(page), left_ms())
+            following = await self.call(request, rest, type(page), left_ms())
             if newest_of(following) < newest_of(page) or _origin_of(following) != _origin_of(page):
                 break  # a lagging replica, a truncation or a restore would leave a hole
             page = (following if read.forward else page)._replace(

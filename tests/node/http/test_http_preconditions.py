@@ -170,3 +170,14 @@ async def test_a_filtered_read_without_limit_scans_beyond_one_page(monkeypatch):
                     page = await get(path, direction=direction)
                     assert [(each["version"], each["labels"]) for each in page["events"]] == wanted[::step]
                     assert page["next_from"] is None
+
+
+async def test_the_other_events_of_a_batch_do_not_count_for_a_filtered_read():
+    batch = ["T"] * 499 + ["Rare"] + ["T"] * 500
+    batches = Limits().read_events_max // len(batch) + 2
+    with MemoryNode(partitions=1) as node:
+        async with node.client(timeout_s=60) as client, aiohttp.ClientSession(node.http) as http:
+            for _ in range(batches):
+                await client.append("s", [NewEvent.json(type) for type in batch])
+            async with http.get("/v1/streams/s/events?type=Rare&timeout=60s") as response:
+                assert len((await response.json())["events"]) == batches
