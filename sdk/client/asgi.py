@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from allsource.storage.appending.contexts import CONTEXT, only
+from allsource.storage.appending.contexts import CONTEXT, only, own_request
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest
 
@@ -59,5 +59,5 @@ class ContextMiddleware:
             with only(outer):
                 await send(message)
 
-        with only(None), self._context(scope) or nullcontext():
+        with own_request(), self._context(scope) or nullcontext():
             return await self._app(scope, receive_outside, send_outside)

@@ -8,7 +8,8 @@ A context also outlives its block, in the tasks and callbacks that have copied i
 the block's work, and then an erasure needs its labels. It may also be a connection's next request, which
 uvicorn starts from such a callback, and then they are another customer's. Nothing tells the two apart. So
 a new block inherits only from blocks that are open, and `check_decided` refuses an append that would get
-something from an ended block, or silently be left without labels.
+something from an ended block, or silently be left without labels. `ContextMiddleware` does tell them apart,
+so a block within one of its requests covers its tasks until that request ends.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ class _Entered(AppendContext):
 def check_decided(current: AppendContext | None) -> None:
     """Raise `InvalidRequest` if the context of an append depends on a block that has ended."""
     if isinstance(current, _Entered) and (
-        current.dropped or not all(block._is_open for block in current.layers[-1].needs)
+        current.dropped or not all(block._covers_tasks for block in current.layers[-1].needs)
     ):
         raise InvalidRequest(
             "this code has the labels or metadata of an `allsource.context` block that has ended, so"
@@ -114,6 +115,26 @@ def _blocks_of(current: AppendContext | None) -> tuple[ContextBlock, ...]:
     return current.blocks if isinstance(current, _Entered) else ()
 
 
+class _Request:
+    is_running = True
+
+
+_REQUEST: ContextVar[_Request | None] = ContextVar("allsource_request", default=None)
+
+
+@contextmanager
+def own_request() -> Iterator[None]:
+    """Run a web request without an outer context. All blocks that its tasks see are then its own."""
+    token = _REQUEST.set(request := _Request())
+    try:
+        with only(None):
+            yield
+    finally:
+        request.is_running = False
+        with suppress(ValueError):  # as in `only`
+            _REQUEST.reset(token)
+
+
 class ContextBlock:
     """The result of `context`: a context manager for one `with` block, and a decorator."""
 
@@ -121,6 +142,11 @@ class ContextBlock:
         self._own, self._inherit = own, inherit
         self._was_entered = self._is_open = self._is_in_generator = False
         self._before: AppendContext | None = None
+        self._request: _Request | None = None
+
+    @property
+    def _covers_tasks(self) -> bool:
+        return self._is_open or (self._request is not None and self._request.is_running)
 
     def __enter__(self) -> None:
         if self._was_entered:
@@ -128,6 +154,7 @@ class ContextBlock:
         self._was_entered = self._is_open = True
         self._is_in_generator = bool(sys._getframe(1).f_code.co_flags & _GENERATOR_FLAGS)
         self._before = before = CONTEXT.get()
+        self._request = _REQUEST.get()
         layers = () if self._inherit is False else _open_layers(before)
         outer = layers[-1] if layers and not self._inherit else _Layer(None, NO_CONTEXT)
         whole = before or NO_CONTEXT

@@ -10,7 +10,7 @@ from fastapi import BackgroundTasks, Depends, FastAPI, Request
 from fastapi.responses import Response, StreamingResponse
 
 from allsource import ContextMiddleware, InvalidRequest, context
-from allsource.storage.appending.contexts import CONTEXT
+from allsource.storage.appending.contexts import CONTEXT, check_decided
 
 
 def labels():
@@ -78,6 +78,36 @@ async def test_all_code_of_a_request_has_its_context_and_not_the_callers():
         **dict.fromkeys(["def dependency", "KeyError", "RuntimeError"], "ada"),
         **dict.fromkeys(["endpoint", "body", "background"], "ada user"),
     }
+
+
+async def test_a_block_within_a_request_covers_its_tasks_until_the_request_ends():
+    seen, tasks, app = [], [], FastAPI()
+    has_left_block, has_responded = asyncio.Event(), asyncio.Event()
+
+    async def append_after(moment):
+        await moment.wait()
+        check_decided(CONTEXT.get())
+        seen.append(labels())
+
+    @app.middleware("http")
+    async def of_user(request, call_next):
+        with context(labels=["user"]):
+            response = await call_next(request)
+        has_left_block.set()
+        return response
+
+    @app.get("/")
+    async def work(background: BackgroundTasks):
+        background.add_task(append_after, has_left_block)
+        tasks.append(asyncio.create_task(append_after(has_responded)))
+
+    transport = httpx.ASGITransport(ContextMiddleware(app))
+    async with httpx.AsyncClient(transport=transport, base_url="http://shop") as http:
+        await http.get("/")
+    has_responded.set()
+    with pytest.raises(InvalidRequest):
+        await tasks[0]
+    assert seen == ["user"]
 
 
 async def request_after_upload(app, target, status):
