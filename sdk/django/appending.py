@@ -30,7 +30,8 @@ def append(
     enclosing `transaction.atomic()`, also a nested one. Outside of one, it commits at once.
 
     Without `using`, it takes the default database, or else the only one in which your routers migrate the
-    outbox. It raises `InvalidRequest` if the append could be meant for the transaction of another database.
+    outbox. It raises `InvalidRequest` in a transaction of another database, unless both databases have
+    one and `ATOMIC_REQUESTS` is set for the other.
     """
     return Outbox(**outbox_options()).append(
         connections[_default_alias() if using is None else using],
@@ -44,19 +45,19 @@ def append(
 
 
 def _default_alias() -> str:
-    """A transaction of another database says nothing about the append if the outbox's database has one
-    too, and the other has no outbox, or `ATOMIC_REQUESTS` has opened it."""
+    """Django does not record how the blocks of different databases nest, so any of them could roll back
+    alone. `ATOMIC_REQUESTS` opens a transaction in each database, which says nothing about the append."""
     alias = DEFAULT_DB_ALIAS
     if not _has_outbox(alias) and len(candidates := list(filter(_has_outbox, connections))) == 1:
         alias = candidates[0]
     for other in connections.all(initialized_only=True):
         if other is not connections[alias] and (depth := _depth(other)):
             is_of_request = depth == 1 and other.settings_dict["ATOMIC_REQUESTS"]
-            if not (_depth(connections[alias]) and (is_of_request or not _has_outbox(other.alias))):
+            if not (is_of_request and _depth(connections[alias])):
+                choice = f"using={other.alias!r}, or " if _has_outbox(other.alias) else ""
                 raise InvalidRequest(
                     f"this append would not roll back with the open transaction of database"
-                    f" {other.alias!r}. Pass using={other.alias!r}, or using={alias!r} for the outbox of"
-                    " that database"
+                    f" {other.alias!r}. Pass {choice}using={alias!r} for the outbox of that database"
                 )
     return alias
 

@@ -527,7 +527,9 @@ def test_an_append_follows_the_routers_to_the_only_outbox(
         with transaction.atomic("orders"):
             append("order-1", NewEvent.json("Placed"))
             with transaction.atomic():
-                append("order-1", NewEvent.json("Paid"))
+                with pytest.raises(InvalidRequest):
+                    append("order-1", NewEvent.json("Lost"))
+                append("order-1", NewEvent.json("Paid"), using="orders")
         with transaction.atomic(), pytest.raises(InvalidRequest):
             append("order-1", NewEvent.json("Sent"))
         """
