@@ -61,7 +61,7 @@ class Binds:
 
     def __init__(self, connection: Any, destinations: MutableMapping[Any, Destination]) -> None:
         """`destinations` is the table's memory of other engines, by their pools."""
-        self._connection, self._destinations = connection, destinations
+        self.connection, self._destinations = connection, destinations
         self._aliases: dict[Any, Any] = {}
         self._settings: dict[Any, list[object]] = {}
         """For the connection and its aliases, the statements of this call that have changed a setting."""
@@ -85,9 +85,9 @@ class Binds:
 
     def route(self, bind: Any) -> Any:
         """What a session uses in place of the bind that it has chosen. Raises `CannotShare`."""
-        own = self._connection.engine
-        if bind is own or bind is self._connection:
-            return self._connection
+        own = self.connection.engine
+        if bind is own or bind is self.connection:
+            return self.connection
         if bind in self._aliases:
             return self._aliases[bind]
         if isinstance(bind, Connection):
@@ -102,12 +102,12 @@ class Binds:
     def _destination_of(self, engine: Any) -> Destination | None:
         """None if it does not matter. Raises `CannotShare`."""
         pool, dialect = engine.pool, engine.dialect
-        if pool in self._destinations or dialect.name != self._connection.dialect.name:
+        if pool in self._destinations or dialect.name != self.connection.dialect.name:
             return self._destinations.get(pool)
         if pool in self._compared or (dialect.is_async and not in_greenlet()):
             return None  # outside a greenlet, the handler has called `get_bind`, and sends no statement
         with engine.connect() as other:
-            own = self._without_listeners(self._connection.engine)
+            own = self._without_listeners(self.connection.engine)
             destination = destination_of(dialect.name, partial(_ask, own), partial(_ask, other))
         if destination in (Destination.OTHER_DATABASE, Destination.STANDBY):
             self._destinations[pool] = destination
@@ -117,14 +117,14 @@ class Binds:
         return destination
 
     def _without_listeners(self, engine: Any) -> Any:
-        alias = Connection(engine, self._connection.connection, _has_events=False, _allow_revalidate=False)
+        alias = Connection(engine, self.connection.connection, _has_events=False, _allow_revalidate=False)
         alias.begin()  # it sends nothing
         return alias
 
     def _alias_of(self, bind: Any, engine: Any) -> Any:
         alias = self._without_listeners(engine)
         alias.dispatch = alias.dispatch._join(engine.dispatch)
-        alias.begin_nested = self._connection.begin_nested
+        alias.begin_nested = self.connection.begin_nested
         if engine.dialect.name == "postgresql":
             listen(alias, "before_cursor_execute", self._check_settings)
         self._aliases[bind] = self._aliases[alias] = alias
@@ -151,7 +151,7 @@ class Binds:
 
     def after_begin(self, connection: Any) -> None:
         """Prepare a connection that a session has taken."""
-        if connection is self._connection or connection in self._aliases or connection in self._separate:
+        if connection is self.connection or connection in self._aliases or connection in self._separate:
             return
         self._separate.append(connection)
         if connection.dialect.name == "postgresql":  # for the functions that a query calls

@@ -183,7 +183,18 @@ class _JoinedSession:
         self._root = self._session.get_transaction() or self._own_begin()
 
     def _get_bind(self, choose: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        return self._binds.route(choose(*arguments, **options))
+        """The application chooses among engines, as in a plain session. If it derived a tenant's variant
+        from the transaction's connection, `execution_options` would change that for all statements."""
+        session, connection = self._session, self._binds.connection
+        is_bound = session.bind is connection
+        if is_bound:
+            session.bind = connection.engine
+        try:
+            chosen = choose(*arguments, **options)
+        finally:
+            if is_bound and session.bind is connection.engine:
+                session.bind = connection
+        return self._binds.route(chosen)
 
     def _connection(
         self, connect: Callable[..., Any], /, bind_arguments: Any = None, *others: Any, **options: Any

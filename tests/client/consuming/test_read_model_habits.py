@@ -347,6 +347,25 @@ def tenant_of_get_bind(app):
     return add
 
 
+def tenant_of_inherited_bind(app):
+    """Each event also uses the plain bind, after the tenant's."""
+
+    def choose(session, *arguments, **others):
+        bind = orm.Session.get_bind(session, *arguments, **others)
+        return bind.execution_options(**options) if session.info["is_of_tenant"] else bind
+
+    def handler(session, number):
+        for is_of_tenant in (True, False):
+            session.info["is_of_tenant"] = is_of_tenant
+            if is_of_tenant != number % 2:
+                session.execute(sqlalchemy.insert(Row).values(number=number))
+            else:
+                session.execute(sqlalchemy.select(Row))
+
+    options, app.session_class.get_bind = create_tenant(app), choose
+    return handler
+
+
 def variant_of_get_bind(app):
     variant = app.engine.execution_options(tag="variant")
     app.session_class.get_bind = lambda *_, **__: variant
@@ -431,7 +450,12 @@ async def test_a_session_that_cannot_stay_in_the_transaction_writes_nothing(app,
 
 @pytest.mark.parametrize("kind", ENGINES[:2])
 @pytest.mark.parametrize(
-    ("habit", "expected"), [(tenant_of_get_bind, [0, 2, 4]), (tenant_of_engine, range(EVENTS))]
+    ("habit", "expected"),
+    [
+        (tenant_of_get_bind, [0, 2, 4]),
+        (tenant_of_inherited_bind, [0, 2, 4]),
+        (tenant_of_engine, range(EVENTS)),
+    ],
 )
 async def test_the_engine_of_a_tenant_commits_with_the_positions(app, habit, expected):
     table, handler, _ = app.with_sessions(habit)
