@@ -18,7 +18,8 @@ Handler = Callable[[Any, Any], Awaitable[object]]
 def routing_notices(handler: Handler, options: Options) -> Handler:
     """What the member calls in place of the handler. Without `on_erased`, it raises `Park` at a notice."""
     handler = as_async(handler)
-    on_erased = as_async(options.on_erased) if callable(options.on_erased) else options.on_erased
+    declared = options.on_erased
+    on_erased = as_async(declared, "on_erased") if callable(declared) else declared
 
     def route(given: Event | list[Event], second: object) -> Awaitable[object]:
         events = given if isinstance(given, list) else [given]

@@ -2,14 +2,15 @@
 
 A lambda or a plain decorator hides an `async def` or a generator from any check of the function. Only the
 result of a call shows that its body is still to be run. An awaitable is awaited where there is an event
-loop. A generator is refused, because nobody knows what its values are for.
+loop. A generator is refused, because nobody knows what its values are for, and so are the coroutines in a
+collection, which may be meant to run in turn or together.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial, wraps
@@ -37,11 +38,16 @@ def may_be_async(function: object) -> bool:
     return getattr(function, "__name__", None) == "<lambda>"
 
 
-def as_async(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The function as an `async def`, whose result is for `finish`."""
+def as_async(function: Callable[..., Any], what: str = "the handler") -> Callable[..., Any]:
+    """The function as an `async def`, whose result is for `finish`. It stands for an `async def`, so it
+    raises `HandlerFailed` if it returns nothing to await."""
 
     async def call(*arguments: Any) -> Any:
-        return function(*arguments)
+        result = function(*arguments)
+        if inspect.isawaitable(result) or isinstance(result, Future):
+            return result
+        check_has_run(result, what)
+        raise _not_run(what, "no awaitable", "Return the coroutine, or make it an `async def`")
 
     return function if is_async(function) else wraps(function)(call)
 
@@ -62,16 +68,32 @@ def finish_blocking(result: object) -> None:
 
 
 def check_has_run(result: object, what: str = "the handler") -> None:
-    """Raise `HandlerFailed` if the result is an awaitable or a generator that has not ended."""
+    """Raise `HandlerFailed` if the result is an awaitable, a generator that has not ended, or a collection
+    with coroutines that have not begun."""
     if _is_unfinished_generator(result):
-        kind, advice = "a generator", "Remove its `yield`, or iterate over the generator"
-    elif inspect.isawaitable(result):
-        kind, advice = "an awaitable", "Await it in an `async def`, which needs a `Client`"
-    else:
-        return
-    if inspect.iscoroutine(result):
-        result.close()
-    raise HandlerFailed(f"{what} has returned {kind}, so its work is not done. {advice}", reason=_NOT_RUN)
+        raise _not_run(what, "a generator", "Remove its `yield`, or iterate over the generator")
+    if inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise _not_run(what, "an awaitable", "Await it in an `async def`, which needs a `Client`")
+    if unstarted := _unstarted_in(result):
+        for each in unstarted:
+            each.close()
+        raise _not_run(what, "coroutines", "Await each of them in an `async def`, which needs a `Client`")
+
+
+def _not_run(what: str, kind: str, advice: str) -> HandlerFailed:
+    return HandlerFailed(f"{what} has returned {kind}, so its work is not done. {advice}", reason=_NOT_RUN)
+
+
+def _unstarted_in(result: object) -> list[Coroutine[Any, Any, Any]]:
+    if not isinstance(result, list | tuple | set | dict):
+        return []
+    return [
+        each
+        for each in (result.values() if isinstance(result, dict) else result)
+        if inspect.iscoroutine(each) and inspect.getcoroutinestate(each) == inspect.CORO_CREATED
+    ]
 
 
 def _is_unfinished_generator(result: object) -> bool:
@@ -81,5 +103,5 @@ def _is_unfinished_generator(result: object) -> bool:
 
 
 def has_not_run(error: BaseException) -> bool:
-    """Whether `check_has_run` has raised this. All events would fail alike, so none is parked."""
+    """Whether this module has raised this. All events would fail alike, so none is parked."""
     return isinstance(error, HandlerFailed) and error.details.get("reason") == _NOT_RUN

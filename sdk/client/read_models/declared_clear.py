@@ -6,9 +6,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
-from allsource.client.consuming.results import check_has_run, finish, may_be_async
+from allsource.client.consuming.results import as_async, check_has_run, finish, may_be_async
 from allsource.client.read_models.driver import Driver, Statement
 from allsource.client.read_models.open_transaction import CannotShare, ended_by_handler, run_blocking
 from allsource.client.read_models.settings_watch import Watch, watching
@@ -29,7 +30,8 @@ class DeclaredClear:
     """A table's `rebuild` gets it in place of the function. An overriding method can still call it."""
 
     def __init__(self, clear: Callable[[Any], Any], *, is_awaited: bool) -> None:
-        self._clear, self._is_awaited = clear, is_awaited
+        self._clear = as_async(clear, "clear") if is_awaited else clear
+        self._is_awaited = is_awaited
 
     def __call__(self, connection: Any) -> Any:
         if is_async(self._clear) and not self._is_awaited:  # the rows would stay, and be applied again
@@ -38,8 +40,9 @@ class DeclaredClear:
                 f" {describe_value(self._clear)}"
             )
         result = self._clear(connection)
-        if not (self._is_awaited and inspect.isawaitable(result)):
-            check_has_run(result, "clear")
+        if self._is_awaited:
+            return finish(result, "clear")
+        check_has_run(result, "clear")
         return result
 
     async def transact(self, driver: Driver, statements: Sequence[Statement]) -> None:
@@ -63,14 +66,15 @@ class DeclaredClear:
                 await opened.send(statement)
             async with opened.guarded(is_sqlite=driver.is_sqlite):
                 with watch:
-                    await opened.call(self._as_handler, _NO_EVENT)
+                    await opened.call(partial(self._as_handler, driver), _NO_EVENT)
             has_cleared = True
         if not has_cleared:  # the library has swallowed the exception, as psycopg does with its `Rollback`
             raise ended_by_handler()
 
-    async def _as_handler(self, _: object, connection: Any) -> None:
-        result = self._clear(connection)
-        if self._is_awaited or is_async(self._clear):
-            await finish(result, "clear")
+    async def _as_handler(self, driver: Driver, _: object, connection: Any) -> None:
+        """In the event loop, the wrapper of an `async def` cannot have run it."""
+        if is_async(self._clear) or (driver.threads is None and is_async(inspect.unwrap(self._clear))):
+            await finish(as_async(self._clear, "clear")(connection), "clear")
         else:
+            result = self._clear(connection)
             check_has_run(await result if inspect.isawaitable(result) else result, "clear")

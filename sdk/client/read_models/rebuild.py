@@ -122,7 +122,7 @@ def table_and_clear(options: Options, clear: object) -> tuple[RebuildableTable, 
     if not callable(clear) or (is_known and not is_of_its_kind):
         kind = "an `async def`" if is_awaited else "a plain function"
         raise InvalidRequest(f"clear must be {kind} that takes the connection, not {describe_value(clear)}")
-    return table, _checked(as_async(clear) if is_awaited else clear, may_be_awaited=not is_known)
+    return table, _checked(as_async(clear, "clear") if is_awaited else clear, may_be_awaited=not is_known)
 
 
 def _checked(clear: Callable[[Any], Any], *, may_be_awaited: bool) -> Callable[[Any], Any]:

@@ -454,6 +454,44 @@ async def test_a_blocking_handler_that_returns_its_work_stops_the_member(view, k
     assert (failed.value.details["reason"], state.lag, state.parked) == ("not_run", 1, 0)
 
 
+def without_return(function):
+    @functools.wraps(function)
+    def call(*arguments):
+        function(*arguments).close()
+
+    return call
+
+
+async def listed(*arguments):
+    return [None, coroutine()]
+
+
+UNDONE = {
+    "list": lambda *_: [coroutine(), coroutine()],
+    "tuple": lambda *_: (1, coroutine()),
+    "value": lambda *_: 1,
+    "no_return": without_return(coroutine),
+    "async_list": listed,
+}
+
+
+@on_a_node
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        *((name, None) for name in UNDONE),
+        *(("no_return", each) for each in ({}, {"batch": 5})),
+        ("async_list", {"handler_timeout_s": 60}),
+    ],
+)
+async def test_a_handler_that_leaves_its_work_undone_stops_the_member(client, view, name, options):
+    declare = client.read_model if options is None else client.consumer
+    options = {"table": view.table} if options is None else options
+    await client.append(STREAMS[0], NewEvent.json("Paid"))
+    assert await refusal(declare("g", poison="park", **options)(UNDONE[name])) == "not_run"
+    await until_state(client, lambda state: (state.lag, state.parked) == (1, 0))
+
+
 @pytest.mark.parametrize(
     "options", [{}, {"batch": 5, "ordered": True}, {"concurrency": 2, "handler_timeout_s": 60}, None]
 )
@@ -549,7 +587,11 @@ def test_a_blocking_call_fails_with_the_future_that_it_returns():
 
 
 @pytest.mark.parametrize(
-    ("clear", "is_declared"), [(generator, True), (generator, False), (decorated(coroutine), False)]
+    ("clear", "is_declared"),
+    [
+        *((each, True) for each in (generator, UNDONE["list"], UNDONE["no_return"])),
+        *((each, False) for each in (generator, decorated(coroutine))),
+    ],
 )
 async def test_a_clear_that_returns_its_work_changes_nothing(client, view, clear, is_declared):
     if is_declared:

@@ -17,7 +17,14 @@ from sqlalchemy import orm
 from sqlalchemy.event import listen
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
-from allsource.client import Backoff, EventNotHandled, InvalidRequest, NewEvent, SqlAlchemyTable
+from allsource.client import (
+    Backoff,
+    EventNotHandled,
+    HandlerFailed,
+    InvalidRequest,
+    NewEvent,
+    SqlAlchemyTable,
+)
 from allsource.client.consuming import consumer
 from allsource.client.read_models import transaction
 from allsource.cluster.consumer_groups import coordinator
@@ -487,6 +494,17 @@ async def test_a_clear_can_be_a_lambda_that_returns_a_coroutine(app, is_declared
     app.view.query(INSERT(7))
     await member(lambda *_: None).rebuild(**{} if is_declared else options)
     assert app.view.applied == []
+
+
+@pytest.mark.parametrize("kind", ["asyncpg"])
+@pytest.mark.parametrize("is_declared", [True, False])
+async def test_a_lambda_that_returns_no_awaitable_has_not_cleared(app, is_declared):
+    for clear in (lambda connection: [connection.execute("DELETE FROM applied")], lambda _: None):
+        options = {"clear": clear}
+        member = app.client.read_model("g", table=app.view.table, **options if is_declared else {})
+        with pytest.raises(HandlerFailed) as raised:
+            await member(lambda *_: None).rebuild(**{} if is_declared else options)
+        assert raised.value.details["reason"] == "not_run"
 
 
 @pytest.mark.parametrize("kind", ENGINES[:1])
