@@ -237,10 +237,9 @@ class Callers:
         if self._is_client_secret(text):
             # Event ids derive from the user's name, so it must be the same on a node that requires nothing.
             return Caller(WITH_CLIENT_SECRET if self.users else _ANYBODY.user, CLIENT_SECRET)
-        if any(is_sign_in_token(text, secret, time.time()) for secret in self._secrets):
-            return Caller(WITH_OPERATOR_LINK)
-        if self.users is None:
-            return None
+        if self.users is None:  # declaring users ends the earlier links
+            is_link = any(is_sign_in_token(text, secret, time.time()) for secret in self._secrets)
+            return Caller(WITH_OPERATOR_LINK) if is_link else None
         user = self.users.now.with_token(text)
         return None if user is None else Caller(user, digest_of(text), self.users)
 

@@ -88,6 +88,14 @@ async def test_only_a_link_of_the_cluster_secret_has_the_role_admin(
             assert (await http.get("/v1/scavenge", headers=bearer(token))).status_code == status
 
 
+@pytest.mark.needs_nodes("a server has no cluster secret")
+async def test_declaring_users_ends_the_earlier_links(servers: Servers, tmp_path: Path) -> None:
+    link = sign_in_token(settings_in(tmp_path, 1).secret, int(time.time()) + 3600)
+    (users := tmp_path / "users.yaml").write_text("[]")
+    async with running(servers, tmp_path, auth=AuthSettings(users_file=str(users))) as http:
+        assert (await http.get("/v1/me", headers=bearer(link))).status_code == 401
+
+
 class _Ones(dict[str, str]):
     def __missing__(self, key: str) -> str:
         return "1"
