@@ -317,6 +317,13 @@ def test_the_audit_log_is_paged_with_the_newest_record_first(page: Page, cluster
     expect(deleted).to_have_text(streams[:4:-1])
 
 
+def test_the_audit_log_names_the_erased_versions(page: Page, cluster: Nodes) -> None:
+    cluster.append("erased-whole", EVENT)
+    assert cluster.call("POST", "/v1/streams/erased-whole/erase", {})[0] == 200
+    page.goto(cluster.url("/operations?tab=audit"))
+    expect(page.get_by_role("row").filter(has_text="erased-whole")).to_contain_text("all versions")
+
+
 def test_the_audit_log_links_only_to_streams_that_the_user_may_read(
     page: Page, secured: Nodes, sign_in: Callable[..., None]
 ) -> None:

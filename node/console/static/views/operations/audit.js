@@ -55,7 +55,7 @@ function row({ type, timestamp, data }) {
     record.result !== "done" && record.result,
     record.before && `before version ${record.before}`,
     record.forever && "forever",
-    record.versions?.length > 0 && plural(record.versions.length, "version"),
+    record.versions && (record.versions === "all" ? "all versions" : `versions ${record.versions}`),
     record.times > 1 && `${count(record.times)} times`,
     record.missing > 0 && `${plural(record.missing, "earlier record")} only in the node's log`,
   ].filter(Boolean);
