@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from functools import cached_property
-from itertools import chain
 
 from allsource.cli.backup.manifest import Manifest, Segment
 from allsource.cli.backup.restored_log import RestoredLog
@@ -125,9 +124,9 @@ class LaterChanges:
         erased = [
             stream
             for partition, later in deletions.items()
-            if later.erased_streams
+            if later.erased_from
             for stream in _with_data(
-                self._logs[partition], later.erased_streams, rebuilt_timers.get(partition, [])
+                self._logs[partition], later.erased_from, rebuilt_timers.get(partition, [])
             )
         ]
         if erased:
@@ -226,12 +225,13 @@ class LaterChanges:
         return [policies for _, policies in self._policy_history[max(0, changes_before - 1) :]]
 
 
-def _with_data(log: RestoredLog, streams: set[str], rebuilt_timers: list[NewAppend]) -> set[str]:
-    """Those of the streams that have events or pending timers at the restore point."""
-    stored = (located.part.stream for entry in log.entries() for located in entry.located_parts())
-    return streams.intersection(
-        chain(stored, ErasedTimers(log.entries(), rebuilt_timers).pending_streams())
-    )
+def _with_data(
+    log: RestoredLog, erased_from: Mapping[str, int], rebuilt_timers: list[NewAppend]
+) -> set[str]:
+    """Those of the streams that have reached that version at the restore point, or have pending timers."""
+    parts = (part for entry in log.entries() for part in entry.parts if part.stream in erased_from)
+    reached = {part.stream for part in parts if part.first_version + part.count > erased_from[part.stream]}
+    return reached | (erased_from.keys() & ErasedTimers(log.entries(), rebuilt_timers).pending_streams())
 
 
 def _segments_with_deletions(log: RestoredLog, backups: list[Manifest]) -> list[Segment]:

@@ -138,6 +138,16 @@ async def test_an_erasure_from_a_stream_that_is_not_restored_needs_no_consent(si
     assert {event[2] for event in restored} & {"order-1", "newcomer"} == {"order-1"}
 
 
+async def test_an_erasure_of_versions_after_the_point_needs_no_consent(site):
+    await site.client.append("regular", NewEvent.json("T", 1))
+    await delete_by_mistake(site)
+    await site.client.append("regular", NewEvent.json("T", 2))
+    await site.client.erase("regular", versions=[2])
+    await site.backup()
+    restored = await site.restored("--before-deletion", "order-1")
+    assert [event[2] for event in restored].count("regular") == 1
+
+
 async def test_a_truncation_is_undone_if_its_first_backup_follows_the_window(site):
     await fill_around_backup(site)
     await site.backup()
