@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import resource
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from tempfile import NamedTemporaryFile
 
@@ -201,7 +202,16 @@ def _handed_over(name: str, credential: str) -> Iterator[None]:
         say(f"{name}: {credential}")
         yield
         return
-    with NamedTemporaryFile("w", prefix="allsource-serve-", delete_on_close=False) as file:
-        print(credential, file=file, flush=True)
-        say(f"{name}: in the private file {file.name}")
+    with ExitStack() as files:
+        try:
+            file = files.enter_context(
+                NamedTemporaryFile("w", prefix="allsource-serve-", delete_on_close=False)
+            )
+            os.write(file.fileno(), f"{credential}\n".encode())
+            say(f"{name}: in the private file {file.name}")
+        except OSError as error:  # probes, timers and retention need no credential
+            say(
+                f"{name}: cannot be written to a private file ({error.strerror}). Set `client_secret` in"
+                " the config file, or TMPDIR to a writable directory"
+            )
         yield

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from allsource.cli.app import run
+from allsource.cli.serve.server import _handed_over
 from allsource.config.document import ConfigFault
 from allsource.config.server import load_server_settings
 from tests.examples import fenced, page
@@ -90,6 +91,14 @@ def test_without_a_file_only_the_holder_of_the_printed_link_is_served(own_url):
             log = "".join(server.communicate())
     assert token not in log
     assert not file.exists()
+
+
+def test_a_read_only_file_system_does_not_end_the_server(monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    with _handed_over("token", "the-credential"):
+        printed = capsys.readouterr().out
+    assert "client_secret" in printed
+    assert "the-credential" not in printed
 
 
 @pytest.mark.parametrize(
