@@ -134,10 +134,10 @@ class Planned(NamedTuple):
     def blockage(self) -> str:
         """Describe the moves that wait for the `blockers`, and how to end the wait."""
         partitions, nodes = pluralize(len(self.blocked), "partition"), ", ".join(self.blockers)
-        remove = to_type("cluster", "remove", self.blockers[0], "--dead")
         return (
             f"{partitions} cannot move while {nodes} {'are' if self.blockers[1:] else 'is'} down. If"
-            f" {self.blockers[0]} is lost for good, run {remove}"
+            f" {self.blockers[0]} is lost for good, run `cluster remove {self.blockers[0]} --dead` with"
+            " this config file"
         )
 
     def deviations(self, status: ClusterStatus) -> int:

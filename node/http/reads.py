@@ -359,7 +359,8 @@ class ReadRoutes(ServiceRoutes):
         """A filtered page ends after a bounded scan, however few events it has. Add the following pages,
         as long as the limits of one page hold. A page has whole chunks, so their other events take memory,
         but do not count."""
-        left_ms, left, following = self.timer(request), read.limit, page
+        left_ms, left = self.timer(request), read.limit
+        following: P = page
         for _ in self.rounds(request, _ROUNDS_MAX):
             size = sum(piece.chunk.raw_size for piece in page.slices)
             if not page.next_from or size > self.limits.read_bytes_max:
