@@ -24,7 +24,7 @@ from allsource.client.read_models.settings_watch import note
 from allsource.client.read_models.tables import _CREATE, TABLE, SqlTable
 from allsource.client.read_models.threads import Threads
 from allsource.django.connections import replace_pooled, return_pooled
-from allsource.django.other_aliases import OtherAliases, refuse_writes_beside
+from allsource.django.other_aliases import OtherAliases
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
@@ -34,7 +34,7 @@ class DjangoTable(SqlTable):
     """A table in the PostgreSQL or SQLite database with the alias `using`. A migration of the app
     `allsource.django` creates it."""
 
-    _sql_driver: BlockingDriver
+    _sql_driver: _DjangoDriver
 
     def __init__(self, using: str = "default") -> None:
         if using not in connections:
@@ -50,14 +50,14 @@ class DjangoTable(SqlTable):
         self._sql_rows.advance(
             context, partial(self._sql_driver.send, connection), in_transaction=connection.in_atomic_block
         )
-        refuse_writes_beside(connection)
+        self._sql_driver.others.after_advance(connection)
 
 
 class _DjangoDriver(BlockingDriver):
     def __init__(self, using: str) -> None:
         threads = Threads(connections.close_all, THREADS_MAX, return_pooled)
         super().__init__(connections[using].vendor, threads)
-        self._using, self._others = using, OtherAliases()
+        self._using, self.others = using, OtherAliases()
 
     async def replace_connections(self) -> None:
         """The table's threads hold a connection each. A handler's thread closes its own when it fails."""
@@ -79,7 +79,7 @@ class _DjangoDriver(BlockingDriver):
                     is_usable=lambda: (
                         not connection.needs_rollback and len(connection.atomic_blocks) == depth
                     ),
-                    invoke=partial(_call, self._others),
+                    invoke=partial(_call, self.others),
                 )
 
     def send(self, connection: Any, statement: Statement) -> Outcome:

@@ -15,6 +15,7 @@ import pytest
 from allsource.storage.postgres.target import with_schema
 from allsource.testing.node import MemoryNode
 from tests.outbox.shop import Shop
+from tests.storage.postgres_server import PostgresServer
 
 pytestmark = pytest.mark.process
 
@@ -504,6 +505,39 @@ def test_a_read_with_other_settings_sees_the_earlier_events(
     count_through_other(
         project.configure('DATABASES["other"]["OPTIONS"] = {"timeout": 9}'), sqlite, "default"
     )
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("kind", ["read_model", "consumer"])
+def test_a_read_from_a_lagging_standby_sees_the_earlier_events(
+    postgres: Shop, server: PostgresServer, node: MemoryNode, tmp_path: Path, kind: str
+) -> None:
+    postgres.sql("CREATE TABLE seen (earlier int)")
+    project = Project(tmp_path, node, default=postgres, other=postgres)
+    with server.standby(recovery_min_apply_delay="1h") as standby:
+        project.configure(f'DATABASES["other"]["HOST"] = {str(standby.directory)!r}').run(
+            f"""
+            from allsource.django import DjangoTable, new_client
+
+            call_command("migrate")
+            client, table = new_client(), DjangoTable()
+            client.append("order-1", [NewEvent.json("Placed", number) for number in range(3)])
+
+            @client.{kind}("seen", table=table, poison="stop")
+            @transaction.atomic
+            def see(event, context):
+                if {kind == "consumer"}:
+                    table.advance(context)
+                with connections["other"].chunked_cursor() as cursor:
+                    cursor.execute("SELECT count(*) FROM seen")
+                    connection.cursor().execute("INSERT INTO seen VALUES (%s)", cursor.fetchone())
+                if event.json() == 2:
+                    see.stop()
+
+            see.run()
+            """
+        )
+    assert postgres.sql("SELECT earlier FROM seen ORDER BY 1") == [(0,), (1,), (2,)]
 
 
 def test_an_append_follows_the_routers_to_the_only_outbox(
