@@ -148,7 +148,8 @@ class Group:
     def _http_worker(self, wanted: Filter) -> HttpWorker:
         options = {key: value for key, value in self.options.items() if key != "concurrency"}
         prefixes = [wanted.prefix] if isinstance(wanted.prefix, str) else wanted.prefix
-        options |= {"prefixes": [*filter(None, prefixes)], "types": wanted.types}
+        selection = {"prefixes": [*filter(None, prefixes)], "types": wanted.types}
+        options |= {key: names for key, names in selection.items() if names}
         return HttpWorker(self._urls, self.name, self._handle, attempts=1, lease_ms=3000, **options)
 
     async def stop(self, *members: Member, abruptly: bool = False) -> None:
