@@ -8,7 +8,7 @@ import pytest
 
 from allsource import Client, open_repository
 from allsource.cli.app import run
-from tests.releases.builds import WITH_COMMANDS, WITH_DATABASE
+from tests.releases.builds import WITH_COMMANDS, WITH_DATABASE, WITH_NAMESPACES
 from tests.releases.programs import bank
 from tests.releases.stores import BRANCH_TOKEN, config_with_users, reach, running, unpack
 from tests.support.nodes import _quiet  # noqa: F401
@@ -133,7 +133,7 @@ async def test_a_command_with_a_stored_key_is_a_duplicate(released):
     assert await without_snapshots(store) == before
 
 
-async def test_an_append_that_was_stored_in_a_context_is_a_retry_in_any_context(released):
+async def test_an_append_that_was_stored_in_a_context_is_a_retry_in_any_context(released, place):
     store, recorded, _ = released
     for actor in ("ada", "grace"):
         result = await bank.place_order(store, actor)
@@ -145,7 +145,8 @@ async def test_an_append_that_was_stored_in_a_context_is_a_retry_in_any_context(
         ("Due", {"actor": "ada"}),
     ]
     (timer,) = await store.timers("order-1")
-    assert (timer.name, set(timer.labels)) == ("pending", {"urgent", "actor:ada"})
+    of_append = {"customer:7"} if place[0] in WITH_NAMESPACES else set()  # since 0.13
+    assert (timer.name, set(timer.labels)) == ("pending", {"urgent", "actor:ada", *of_append})
     assert json.loads(timer.event.metadata) == {"actor": "ada"}
 
 
