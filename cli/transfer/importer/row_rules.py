@@ -17,7 +17,6 @@ import shlex
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Literal, NamedTuple
 
 from allsource.cli.event_text.records import Place
@@ -25,6 +24,7 @@ from allsource.cli.transfer.destination import StreamMismatch, at_line
 from allsource.cli.transfer.importer.options import Options
 from allsource.cli.transfer.inputs.events import IdSource, is_derived
 from allsource.cli.transfer.inputs.id_field import field_id, is_from_field, plain
+from allsource.cli.transfer.inputs.input_names import is_from_input
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.storage.model.errors import Rejected
@@ -56,6 +56,10 @@ _NO_CONTINUATION = (
     "this row has no id, and stream {stream!r} has an equal event from another input, so --again may store"
     " it twice. Remove the rows that were imported before, and pass --input-name with a name that no other"
     " input has had"
+)
+_NAME_REUSED = (
+    "an earlier input with this --input-name had other rows for stream {stream!r}. Under one name, an input"
+    " can only grow at its end. Import only the new or corrected rows, under a name that no input has had"
 )
 FOREVER = "stream {stream!r} was deleted forever, and takes no events. Pass --skip-deleted to skip its rows"
 _IN_DOUBT = (
@@ -199,6 +203,8 @@ class StreamRules:
         self.stream, self.options, self._id_field = stream, options, id_field
         self._types, self._values = types, values
         self.loss: Loss | None = None
+        self.input_name = b""
+        """The name that the input's derived ids come from, if any."""
         self.beginning = Beginning()
         self.relies_on_field: Rejected | None = None
         """The error to raise unless the store shows, in any stream, that it knows this `--id`."""
@@ -207,6 +213,8 @@ class StreamRules:
         self._copies: dict[bytes, bytes] = {}
         """The ids of the undeleted copies, by copy key."""
         self._imported = Counter[_ImportedKind]()
+        self._with_same_name = 0
+        """How many events are from an input with this `input_name`."""
         self._held_hashes = Counter[int]()
         self._erased = Counter[_ErasedKind]()
         self._has_same_ids = False
@@ -231,6 +239,8 @@ class StreamRules:
         """Only count an event, which takes no memory."""
         has_same_field = self._id_field is not None and is_from_field(event_id, self._id_field)
         self._has_same_ids |= has_same_field
+        if self.input_name and is_from_input(event_id, self.input_name):
+            self._with_same_name += change
         if held.may_be_imported:
             is_identified = has_same_field or held.has_id_field or is_copy(event_id)
             self._imported[_ImportedKind(held.type, is_identified)] += change
@@ -332,10 +342,7 @@ class StreamRules:
         `respelled` ids that belong to deleted events which the input lacks. `is_joined` says whether a line
         is in a later one of the concatenated files that have this stream."""
         if self.options.new_events:
-            if self.options.again and self.beginning.is_fork:
-                for row in islice(rows(), 1):
-                    if self._is_held(row):
-                        raise self.error(row, _NO_CONTINUATION)
+            self._check_continuation(rows())
             return
         if self.loss is not None:
             self._check_not_lost(rows(), self.loss.erased, lost)
@@ -343,6 +350,16 @@ class StreamRules:
             if row.source == IdSource.DERIVED and is_joined(row.line):
                 raise self.error(row, _JOINED)
         self._check_not_unmatched(rows())
+
+    def _check_continuation(self, rows: Iterable[Row]) -> None:
+        """Check that these missing rows are not the rest of a changed input, since an edit changes the
+        derived ids of all later rows."""
+        is_forked = self.options.again and self.beginning.is_fork
+        for row in rows if self._with_same_name or is_forked else ():
+            if self._with_same_name and row.source == IdSource.DERIVED:
+                raise self.error(row, _NAME_REUSED)
+            if is_forked and row.source == IdSource.DERIVED and self._is_held(row):
+                raise self.error(row, _NO_CONTINUATION)
 
     def _check_not_lost(
         self, rows: Iterable[Row], erased: dict[bytes, str], lost: Container[bytes]

@@ -269,6 +269,8 @@ class StoredRows:
                 raise at_line(first.place, StreamMismatch(FOREVER.format(stream=stream)))
             return None
         rules = StreamRules(stream, self._options, self._id_field, self._types, self._values)
+        if self.is_cluster_used:  # or the stream can have only the unchecked rows of this import
+            rules.input_name = self._input_name
         if head.first_version > 1:
             rules.loss = await self._loss_of(destination, stream, head, IdSource(first.source))
             self._first_versions[stream] = head.first_version
@@ -303,8 +305,6 @@ class StoredRows:
         """Note whether the stream's next event continues the input's rows with one that the input lacks."""
         if is_row:
             beginning.reach(event.id)
-        elif self._input_name:
-            beginning.has_sequel |= is_from_input(event.id, self._input_name)
         elif beginning.last_id and not beginning.has_sequel and is_derived(event.id):
             beginning.has_sequel = is_derived_from(beginning.last_id, event)
 

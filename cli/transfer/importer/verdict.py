@@ -27,10 +27,6 @@ _SAME_BEGINNING = (
 _MAY_NEED_NAME = (
     f". An earlier input began a stream with the same rows as this one. If those are new too, pass {_NAME}"
 )
-_NAME_REUSED = (
-    "an earlier input with this --input-name began stream {stream!r} with an equal row, but went on with"
-    " other rows. Pass another name if all rows are new, or --again to skip the equal beginning"
-)
 
 
 class NeedsName(Exception):
@@ -58,9 +54,8 @@ class Verdict:
         self._unknown_field = self._unknown_field or rules.relies_on_field
         self._has_fork |= beginning.is_fork
         self._is_repetition &= rules.is_repetition
-        if beginning.first and not self._same_beginning and (beginning.is_fork or not self._is_named):
-            message = _NAME_REUSED if self._is_named else _SAME_BEGINNING
-            self._same_beginning = rules.error(beginning.first, message)
+        if beginning.first and not (self._same_beginning or self._is_named):
+            self._same_beginning = rules.error(beginning.first, _SAME_BEGINNING)
 
     def check(self, *, is_field_known: bool) -> None:
         """Raise `NeedsName`, or `StreamMismatch` if the user must choose."""

@@ -496,11 +496,32 @@ def test_a_name_tells_an_input_from_one_that_it_may_repeat_or_continue(cli, late
     assert cli.data() == list("oa" + later)
 
 
-def test_two_inputs_cannot_have_one_name(cli):
-    assert cli.load(undated("oa"), "--input-name", "today")[0] == 0
-    assert "another name" in refused(cli, undated("ob"), "--input-name", "today")
-    assert cli.load(undated("ob"), "--input-name", "today", "--again")[0] == 0
-    assert (cli.load(undated("oc"), "--input-name", "")[0], cli.data()) == (2, list("oab"))
+@pytest.mark.parametrize("load", ["load", "pipe"])
+def test_a_changed_input_is_not_stored_again_under_its_name(cli, load):
+    run, named = getattr(cli, load), ("--input-name", "today")
+    assert run(undated("abc"), *named)[0] == 0
+    for changed, more in product(["Abc", "xabc", "aBc", "bc", "abC"], [(), ("--again",)]):
+        status, printed = run(undated(changed), *named, *more)
+        assert (status, "--again" in printed, cli.data()) == (1, False, list("abc")), (changed, printed)
+    assert run(undated("B"), "--input-name", "correction")[0] == 0
+    assert [run(undated(text), *named)[0] for text in ("ab", "abcd")] == [0, 0]
+    assert (cli.load(undated("e"), "--input-name", "")[0], cli.data()) == (2, list("abcBd"))
+
+
+@pytest.mark.parametrize("stored", [b"", undated("x")], ids=["empty store", "used store"])
+def test_a_named_pipe_is_compared_in_batches(cli, monkeypatch, stored):
+    monkeypatch.setattr("allsource.cli.transfer.importer.piped.HELD_BYTES_MAX", 1)
+    monkeypatch.setattr("allsource.cli.transfer.importer.batching.APPEND_EVENTS_MAX", 1)
+    cli.load(stored)
+    options, text = (*NAMED, "--input-name", "today"), table("1,t,T", "2,t,T") + table("3,t,T")
+    assert [cli.pipe(each, *options)[0] for each in (text, text + b"4,t,T\n")] == [0, 0]
+    assert cli.pipe(text.replace(b"1,", b"0,"), *options)[0] == 1
+    assert [data["no"] for data in cli.data("t")] == list("1234")
+
+
+def test_again_does_not_repeat_the_rows_after_an_edited_one(cli):
+    assert cli.load(undated("abc"))[0] == 0
+    assert "line 3" in refused(cli, undated("aBc"), "--new-events", "--again")
 
 
 def test_a_grown_file_does_not_continue_the_other_file_that_began_like_it(cli):
