@@ -119,6 +119,12 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
     help="Whether the store keeps the events' ids after it has deleted them, so that no later import"
     " stores them again. By default it does, except for derived ids and an export of whole streams.",
 )
+@click.option(
+    "--header-line",
+    metavar="N",
+    type=click.IntRange(min=1),
+    help="The line of a CSV header. The lines above it are no events, and rows that resemble it are.",
+)
 @click.option("--encoding", metavar="NAME", callback=_text_encoding, help="The encoding, if not Unicode.")
 def load(
     target: Target,
@@ -185,6 +191,7 @@ def load(
             given.version_field,
             options.pop("id_field"),
             given_name(input_name) if input_name else b"",
+            options.pop("header_line"),
         ),
         **options,
     )

@@ -6,6 +6,9 @@ are hashes of these objects, so the conversion must never change.
 
 pandas and R write a table's index as first columns without a name. Row numbers are left out, because they
 change when the table is filtered, and the derived ids would change with them. Any other index is data.
+
+Nothing marks a header in CSV, and a list of settings looks like a table of two columns. So if a line above
+the header could be a row, or a row could be another header, the user decides with `--header-line`.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
-from itertools import chain, islice, starmap, takewhile, tee, zip_longest
+from itertools import chain, islice, takewhile, tee, zip_longest
 from operator import not_
 from typing import NamedTuple
 
@@ -27,8 +30,10 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.json_text import check_json
 
 _DELIMITERS = ",;\t|"
-_SETTING_CELLS = 2
-"""A line above the header with at most this many values can be a setting, such as `Period,March`."""
+_COMMENT = re.compile(r'"?#+\s')
+"""The space tells a comment from a value such as `#1001`."""
+_NO_NAME = re.compile(r"[-+]?\.?\d|[\[{]|$")
+"""The start of a cell that names no column: a number, a time, JSON, or nothing."""
 _SEARCHED_MAX = 1 << 16
 """How far into the input the header is searched."""
 _BLANK = b" \t\r\n\xef\xbb\xbf"
@@ -38,6 +43,10 @@ _NUMBER = re.compile("0|[1-9][0-9]*")
 _WORD = re.compile(r"[^\s()\[\]-]")
 """What a name has, unlike the `-` or `[-]` in a row of units."""
 _OPTIONAL = frozenset(("id", "metadata", "encoding", "metadata_encoding", "version"))
+_ROWS_ABOVE = (
+    "this line may belong to a table, but the header is line {line}. If the lines above the header are no"
+    " events, pass --header-line {line}. Otherwise import each file separately"
+)
 
 _encode = msgspec.json.Encoder().encode
 
@@ -47,6 +56,8 @@ class Columns(NamedTuple):
 
     wanted: Collection[str]
     naming: Collection[str]
+    line: int | None = None
+    """The header's line, if the user has given it."""
 
 
 def as_json(
@@ -67,18 +78,18 @@ def as_json(
         return
     source = _Lines(blocks, bytes_max)
     lines, searched = tee(source)
-    header = _find_header(searched, columns.wanted)
+    header = _find_header(searched, columns.wanted, columns.line or 1)
     del searched  # or `tee` would keep every line for it
     if header.is_cut:
         raise InvalidRequest("a name in the header has a line break or an open quotation mark: remove it")
     *above, _ = islice(lines, header.line)
-    if line := _first_row_in(above, header, columns):
+    if columns.line not in (None, header.line):
+        raise InvalidRequest(f"--header-line is {columns.line}, but the header is line {header.line}")
+    unexplained = [] if columns.line else above
+    if line := _first_row_in(unexplained, header):
         yield b"\n" * (line - 1)
-        raise InvalidRequest(
-            f"this line belongs to a table, but the header with the columns {_listed(columns.wanted)} is"
-            f" line {header.line}. Import each file separately, or remove the lines above the header"
-        )
-    if any(re.search(r"\w", line) and not re.match(r"\W*sep=", line) for line in above):  # sep= is Excel's
+        raise InvalidRequest(_ROWS_ABOVE.format(line=header.line))
+    if any(re.search(r"\w", line) and not re.match(r"\W*sep=", line) for line in unexplained):  # Excel's
         warn(f"the header is line {header.line}; the text above it is not imported")
     yield b"\n" * len(above)
     table, text, written, source.row_bytes = _Table(header, columns, warn), bytearray(b"\n"), 0, 0
@@ -137,6 +148,10 @@ class _Header(NamedTuple):
     names: list[str]
     """The cells, with the names that pandas gives the first columns if they have none."""
 
+    @property
+    def shape(self) -> tuple[str, bool, int]:
+        return self.delimiter, self.is_padded, len(self.cells)
+
 
 def _readings(number: int, line: str) -> Iterator[_Header]:
     """The line as a header, once for each delimiter that it has."""
@@ -148,18 +163,24 @@ def _readings(number: int, line: str) -> Iterator[_Header]:
         yield _Header(number, mark, is_padded, is_cut, cells, names + cells[len(names) :])
 
 
-def _find_header(lines: Iterator[str], wanted: Collection[str]) -> _Header:
+def _find_header(lines: Iterator[str], wanted: Collection[str], first: int) -> _Header:
     """The first line with the wanted columns, which determines the delimiter, or else the first with them
-    in another letter case. Without one, it is the first of the most common shape, for an error to list."""
+    in another letter case. Without one, it is the first of the most common shape, for an error to list.
+    The search begins at line `first`. A comment is the header, as in NumPy's files, unless one follows."""
+    in_comment: _Header | None = None
     rows, size = list[_Header](), 0
-    for number, line in enumerate(lines, 1):
+    for number, line in islice(enumerate(lines, 1), first - 1, None):
         size, start = size + len(line), line.encode().strip(_BLANK)
         if size > _SEARCHED_MAX or (start and _JSON_START.match(start)):
             break
-        for row in _readings(number, line):
-            if {*wanted} <= {*row.names}:
-                return row
-            rows.append(row)
+        rows += (readings := [*_readings(number, line)])
+        found = next((row for row in readings if {*wanted} <= {*row.names}), None)
+        if _COMMENT.match(line) or not start:
+            in_comment = in_comment or found
+        elif header := found or in_comment:
+            return header
+    if in_comment:
+        return in_comment
     for row in rows:
         if {*map(str.lower, wanted)} <= {*(lower := [name.lower() for name in row.names])}:
             known = {"", *KEYS, *map(str.lower, wanted)}
@@ -173,31 +194,30 @@ def _find_header(lines: Iterator[str], wanted: Collection[str]) -> _Header:
         raise InvalidRequest(
             "the input does not begin with a JSON object, and is no table with the columns"
             f" {_listed(wanted)}, separated by commas, semicolons, tabs or |"
+            + f", from line {first} on"
+            * (first > 1)
         )
     return max(rows, key=lambda row: (shapes[row.delimiter, len(row.cells)], len(row.cells)))
 
 
-def _first_row_in(above: list[str], header: _Header, columns: Columns) -> int:
-    """The number of the first line above the header that is part of a table, and so no title; 0 if none.
+def _first_row_in(above: list[str], header: _Header) -> int:
+    """The number of the first line above the header that may belong to a table; 0 if none.
 
-    Such a line is an earlier header with some of the same names, or fits the header as a row, or has the
-    same shape as another line. In a title, a space follows each comma.
+    A table needs two lines with several values and the same delimiter. Comments and labels such as
+    `Period:` do not count. A lone line counts if it fits the header, unless it is one setting and padding.
     """
-    names = {cell.lower() for cell in header.cells if cell}
-    naming = _positions(columns.naming, header)
-    first_of_shape: dict[tuple[str, int], int] = {}
-    for row in chain.from_iterable(starmap(_readings, enumerate(above, 1))):
-        values, shape = [cell.lower() for cell in row.cells if cell], (row.delimiter, len(row.cells))
-        if len(names.intersection(values)) > 1 and any(map(str.strip, above[row.line :])):
+    rows = [
+        row
+        for number, line in enumerate(above, 1)
+        if not _COMMENT.match(line)
+        for row in _readings(number, line)
+        if sum(map(bool, row.cells)) > 1 and not row.cells[0].endswith(":")
+    ]
+    counts = Counter(row.delimiter for row in rows)
+    for row in rows:
+        is_setting = sum(map(bool, row.cells)) == 2 < len(row.cells)
+        if counts[row.delimiter] > 1 or (row.shape == header.shape and not is_setting):
             return row.line
-        if row.is_padded and not header.is_padded:
-            continue
-        is_long = len(values) > _SETTING_CELLS
-        fits = shape == (header.delimiter, len(header.cells)) and all(row.cells[at] for at in naming)
-        if fits and (is_long or 2 * len(values) > len(row.cells)):
-            return row.line
-        if is_long and first_of_shape.setdefault(shape, row.line) != row.line:
-            return first_of_shape[shape]
     return 0
 
 
@@ -218,7 +238,7 @@ class _Table:
         self._header, self._warn = header.cells, warn
         self._lower_names = {cell.lower() for cell in header.cells if cell}
         self._naming_at = _positions(columns.naming, header)
-        self._other_names = self._lower_names - {header.cells[at].lower() for at in self._naming_at}
+        self._line, self._is_line_given = header.line, columns.line is not None
         self._order: list[int] = []
         """Where the latest header has each column of the first one. Empty if their orders are equal."""
         self._index = header.names[: len([*takewhile(not_, header.cells)])]
@@ -264,13 +284,24 @@ class _Table:
         return _encode({name: cell if name in self._wanted else _typed(name, cell) for name, cell in given})
 
     def _is_header(self, cells: list[str]) -> bool:
-        """Whether the row has most of the header's names, in any order or letter case. A survey's row
-        repeats the names of its ticked columns, so the stream or type must be a name, or all the rest."""
-        found = self._lower_names.intersection(map(str.lower, cells))
-        return 2 * len(found) > len(self._lower_names) and (
-            found >= self._other_names
-            or any(cells[at].lower() in found for at in self._naming_at if at < len(cells))
-        )
+        """Whether the row has most of the header's names, also as its stream or type. Raises
+        `InvalidRequest` if it may be a header with fewer of them: a survey's row, too, repeats the names of
+        its ticked columns."""
+        if not (found := self._lower_names.intersection(map(str.lower, cells))):
+            return False
+        lower, first = [*map(str.lower, cells)], [*map(str.lower, self._header)]
+        is_naming = any(lower[at] in found for at in self._naming_at if at < len(cells))
+        if 2 * len(found) > len(self._lower_names) and (is_naming or found == self._lower_names):
+            return True
+        values = (cell for cell in lower[: len(first)] if cell not in first)
+        if self._is_line_given or any(map(_NO_NAME.match, values)):
+            return False
+        if len(found) > 1 or any(cell == name != "" for cell, name in zip(lower, first, strict=False)):
+            raise InvalidRequest(
+                "the row has the name of a column, and may be the header of another file. If so, import"
+                f" each file separately. If it is an event, pass --header-line {self._line}"
+            )
+        return False
 
     def _order_of(self, header: list[str]) -> list[int]:
         """The `_order` for a later header. Raises `InvalidRequest` if that has other columns."""

@@ -84,6 +84,8 @@ class Reading:
     id_field: str | None = None
     input_name: bytes = b""
     """The `given_name` of `--input-name`."""
+    first_header_line: int | None = None
+    """The value of `--header-line`."""
     header_lines: list[int] = field(default_factory=list)
     """The lines that repeat a CSV header, and so begin another file. `texts` adds them while it reads."""
 
@@ -102,7 +104,8 @@ class Reading:
         # drops it unless it is in `wanted`.
         if self.id_field and self.id_field.startswith("Unnamed: "):
             wanted.append(self.id_field)
-        return as_json(blocks, Columns(wanted, naming), bytes_max, warn, partial(insort, self.header_lines))
+        columns = Columns(wanted, naming, self.first_header_line)
+        return as_json(blocks, columns, bytes_max, warn, partial(insort, self.header_lines))
 
     def splitter(self, bytes_max: int, warn: Callable[[str], object] = lambda _: None) -> Splitter:
         if self.under is None:

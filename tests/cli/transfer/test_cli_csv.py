@@ -58,10 +58,10 @@ def test_a_row_is_passed_on_before_the_next_one_arrives():
 def test_the_search_for_the_header_does_not_start_again_with_each_block(monkeypatch):
     readers, reader = [], csv.reader
     monkeypatch.setattr(csv, "reader", lambda *given, **named: readers.append(1) or reader(*given, **named))
-    text = b"a title, and more\r\n" * 100 + PLAIN.encode()
+    text = b"# a comment, and more\r\n" * 100 + PLAIN.encode()
     lines = b"".join(converted(text[at : at + 3] for at in range(0, len(text), 3))).splitlines()
     assert [json.loads(line) for line in lines[101:] if line] == ROWS
-    assert len(readers) == 202  # the titles in two searches, the header, and the reader of all rows
+    assert len(readers) == 102  # the comments, the header, and the reader of all rows
 
 
 @pytest.mark.parametrize("endless", [b"x" * 100, b"x\n" * 50])
@@ -176,8 +176,12 @@ LATER_TABLE = "no,order,event,sum\n3,s,T,5\n"
         "no, order_no, event\n1, s, T\n",
         "Nr;Auftrag;Art\n1;s;T\n",
         "1,s,T,\n",
+        "gate,kind\ns,T\n",
+        "gate, kind, person\ns, T, Ann\n",
+        "channel,kind\n#news,T\n",
+        'gate,note,kind\ns,"a\nb",T\n',
     ],
-    ids=["renamed", "letter case", "padded", "translated", "no header"],
+    ids=["renamed", "letter case", "padded", "translated", "no header", "two", "spaces", "#", "break"],
 )
 def test_rows_above_the_header_are_not_dropped(cli, load, above):
     status, printed = getattr(cli, load)(f"Orders\n{above}{LATER_TABLE}".encode(), *OPTIONS)
@@ -187,20 +191,69 @@ def test_rows_above_the_header_are_not_dropped(cli, load, above):
 @pytest.mark.parametrize(
     "above",
     [
-        "Orders, Monday, March 4, 2024\nBy Ann, Bob, Cy, Di\n",
-        "Order,all,,\nPeriod,March,,\n",
+        "Orders, Monday, March 4, 2024\nBy Ann\n",
+        "Orders,,,\nPeriod,March,,\n,,,\n",
+        "# Monday, March 4\n# columns: no, order, event, sum\n#\n",
         "Order:;all\nPeriod:;March\n",
         "Report|March|EUR\n",
     ],
 )
-def test_a_title_or_a_list_of_settings_above_the_header_is_no_table(cli, above):
-    assert (cli.load((above + LATER_TABLE).encode(), *OPTIONS)[0], len(cli.events())) == (0, 1)
+def test_lines_that_cannot_be_a_table_are_skipped_above_the_header(above):
+    assert rows_of(above + LATER_TABLE) == rows_of(LATER_TABLE)
 
 
-@pytest.mark.parametrize("header", ["no,order_no,event,sum", "no,order,kind,sum", "no,a,b,sum,order,c"])
+def rows_of(text):
+    return [json.loads(line) for line in b"".join(converted([text.encode()])).splitlines() if line]
+
+
+def test_a_comment_is_the_header_if_no_other_follows():
+    assert rows_of("# no,order,event\n1,s,T\n") == [{"# no": "1", "order": "s", "event": "T"}]
+
+
+def test_one_setting_above_three_columns_is_skipped():
+    assert len(rows_of("Period,March,\norder,event,who\ns,T,Ann\n")) == 1
+
+
+@pytest.mark.parametrize("load", ["load", "pipe"])
+@pytest.mark.parametrize(
+    "above", ["Report,Orders,,\nPeriod,March,,\n,,,\n", "Account;DE12;EUR\nBalance;1,50;EUR\n\n"]
+)
+def test_the_advised_header_line_skips_lines_that_could_be_rows(cli, load, above):
+    run, text = getattr(cli, load), (above + LATER_TABLE).encode()
+    status, printed = run(text, *OPTIONS)
+    assert (status, "--header-line 4" in printed) == (1, True)
+    for wrong in (3, 5, 9):
+        assert (run(text, *OPTIONS, "--header-line", wrong)[0], cli.events()) == (1, [])
+    assert run(text, *OPTIONS, "--header-line", 4) == (0, "1 event imported\n")
+    assert run(LATER_TABLE.encode(), *OPTIONS) == (0, "0 events imported, 1 was there already\n")
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        "no,order_no,event,sum",
+        "no,order,kind,sum",
+        "no,a,b,sum,order,c",
+        "no,Order ID,Kind,sum",
+        "sum,Order ID,Kind,no",
+        "Number,Order ID,Kind,Sum",
+    ],
+)
 def test_a_later_header_with_a_renamed_column_is_no_event(cli, header):
     status, printed = cli.load(f"{LATER_TABLE}{header}\n4,s,T,5\n".encode(), *OPTIONS)
     assert (status, "line 3" in printed, cli.events()) == (1, True, []), printed
+
+
+def test_the_advised_header_line_stores_a_row_that_could_be_a_header(cli):
+    text = b"order,event,red,green,blue\ns,T,red,green,blue\n"
+    assert "--header-line 1" in cli.load(text, *OPTIONS)[1]
+    assert cli.load(text + b"order,kind,red,green,blue\n", *OPTIONS, "--header-line", 1)[0] == 1
+    assert cli.load(text, *OPTIONS, "--header-line", 1) == (0, "1 event imported\n")
+
+
+@pytest.mark.parametrize("row", ["s,T,red,", "s,T,red,-1", "7,T,red,green", "s,T,green,x", "s,T,red,{}"])
+def test_a_row_with_the_name_of_a_column_can_show_that_it_is_no_header(row):
+    assert len(rows_of(f"order,event,red,green\n{row}\n")) == 1
 
 
 @pytest.mark.parametrize("later", ["No,Order,Event,Sum\n4,s,U,6\n", "event,sum,order,no\nU,6,s,4\n"])
