@@ -114,7 +114,8 @@ async def test_stream_read_start(apis: Apis, backward: bool) -> None:
         by_client = await outcome(apis.client.read_stream(STREAM, **arguments))
         by_repository = await outcome(apis.repository.read_stream(STREAM, **arguments))
         assert by_http == by_client == by_repository, value
-        assert (by_http == "invalid") == (value in NO_NUMBERS and not is_one_of(value, NUMBERS)), value
+        valid = NUMBERS if backward else [0, *NUMBERS]
+        assert (by_http == "invalid") == (value in NO_NUMBERS and not is_one_of(value, valid)), value
 
 
 async def test_partition_read_start(apis: Apis) -> None:

@@ -130,7 +130,7 @@ def _from(what: str) -> Parameter:
         "from",
         "query",
         f"The first {what} of the page. By default the page starts at {default}.",
-        schemas.NUMBER,
+        schemas.NUMBER | {"minimum": 0},
     )
 
 
@@ -325,9 +325,12 @@ class ReadRoutes(ServiceRoutes):
         caller who has asked for a page gets them with a part of the events."""
         query, most = Query(request), self.limits.read_events_max
         wants_all = not isinstance(read, ReadPartition) and query.optional("limit") is None
-        read = read_from(read, query.number("from", 0))._replace(
+        forward = query.choice("direction", "forward", "backward")
+        # In a backward read, 0 could mean either end.
+        start = 0 if forward and query.optional("from") == "0" else query.number("from", 0)
+        read = read_from(read, start)._replace(
             limit=most if wants_all else query.limit(most),
-            forward=query.choice("direction", "forward", "backward"),
+            forward=forward,
             types=query.types("type"),
             not_types=query.types("not_type"),
             local=query.is_local(),

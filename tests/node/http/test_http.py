@@ -557,7 +557,7 @@ async def test_a_tag_is_read_in_pages_in_both_directions_and_by_type(
     [
         "/v1/tags/%7Bt%7D/events",
         "/v1/tags/%ff/events",
-        "/v1/tags/t/events?from=0",
+        "/v1/tags/t/events?from=0&direction=backward",
         "/v1/tags/t/events?from=1&from=2",
         "/v1/tags/t/events?" + "&".join(["type=T"] * (TYPES_MAX + 1)),
         "/v1/tags/t/events?type=",

@@ -245,7 +245,7 @@ async def test_bad_stream_ids(http: Http, service: ToyService, stream: str, word
 @pytest.mark.parametrize(
     ("url", "words"),
     [
-        ("/v1/streams/s/events?from=0", ["'from'", "from 1"]),
+        ("/v1/streams/s/events?from=0&direction=backward", ["'from'", "from 1"]),
         ("/v1/streams/s/events?from=-1", ["'from'"]),
         ("/v1/streams/s/events?from=1.5", ["'from'"]),
         ("/v1/streams/s/events?from=٣", ["'from'"]),

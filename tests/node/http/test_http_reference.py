@@ -144,6 +144,9 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:  # noqa: C901
             if allowed == "from 1":
                 yield from ((route, name, value, True) for value in ("1", str(2**63 - 1)))
                 yield from ((route, name, value, False) for value in ("0", "-1", str(2**63), "x"))
+            elif allowed == "from 1, or 0 if forward":
+                yield from ((route, name, value, True) for value in ("0", "1", str(2**63 - 1)))
+                yield from ((route, name, value, False) for value in ("-1", str(2**63), "x"))
             elif name == "token":
                 yield route, name, "nonsense", False
             elif name in ("type", "not_type"):
