@@ -121,15 +121,7 @@ class LaterChanges:
     def check_erasures(self, rebuilt_timers: Mapping[int, list[NewAppend]]) -> None:
         """Refuse if a restore that undoes the later deletions would also undo an erasure (rule 130)."""
         deletions = {log.partition: self._read_deletions(log, self._backups) for log in self._affected}
-        erased = [
-            stream
-            for partition, later in deletions.items()
-            if later.erased_from
-            for stream in _with_data(
-                self._logs[partition], later.erased_from, rebuilt_timers.get(partition, [])
-            )
-        ]
-        if erased:
+        if erased := [stream for later in deletions.values() for stream in later.erased_streams]:
             raise InvalidRequest(
                 f"data of {_named(erased)} was erased after that point, and the restore would make it"
                 " readable again. Pass --undelete to accept that, and repeat the erasures in the new"
@@ -223,15 +215,6 @@ class LaterChanges:
             at_us <= self._policy_log.end.timestamp_us for at_us, _ in self._policy_history
         )
         return [policies for _, policies in self._policy_history[max(0, changes_before - 1) :]]
-
-
-def _with_data(
-    log: RestoredLog, erased_from: Mapping[str, int], rebuilt_timers: list[NewAppend]
-) -> set[str]:
-    """Those of the streams that have reached that version at the restore point, or have pending timers."""
-    parts = (part for entry in log.entries() for part in entry.parts if part.stream in erased_from)
-    reached = {part.stream for part in parts if part.first_version + part.count > erased_from[part.stream]}
-    return reached | (erased_from.keys() & ErasedTimers(log.entries(), rebuilt_timers).pending_streams())
 
 
 def _segments_with_deletions(log: RestoredLog, backups: list[Manifest]) -> list[Segment]:

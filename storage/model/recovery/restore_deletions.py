@@ -79,8 +79,8 @@ class LaterDeletions:
         """Whether all these deletions are truncations of events, which a restore can repeat."""
         self.deleted_by_users: set[str] = set()
         """The streams with a deletion that counts as a user's (rule 109)."""
-        self.erased_from: dict[str, int] = {}
-        """By stream with an erasure of events or of timers, the lowest version that it can concern."""
+        self.erased_streams: set[str] = set()
+        """The streams with an erasure of events or of timers."""
         self.barrier: Moment | None = None
         """The last timer barrier, which ends an erasure by search (rule 126)."""
         self.next_versions: dict[str, int] = {}
@@ -105,10 +105,7 @@ class LaterDeletions:
                 self._archived.setdefault(command.stream, []).extend(state.archived)
                 self.only_truncates &= command.only_truncates
                 if not command.deletes_events:
-                    first = min([low for low, _ in command.versions], default=1)
-                    self.erased_from[command.stream] = min(
-                        first, self.erased_from.get(command.stream, first)
-                    )
+                    self.erased_streams.add(command.stream)
                 names_no_author = state.by_user is None
                 if state.by_user or names_no_author:
                     self.deleted_by_users.add(command.stream)

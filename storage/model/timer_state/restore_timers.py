@@ -170,10 +170,6 @@ class ErasedTimers:
                 timers = timers_in(content)
                 self._pending[timers.stream] = _contents(timers)
 
-    def pending_streams(self) -> list[str]:
-        """The streams with a pending timer at the restore point."""
-        return [stream for stream, contents in self._pending.items() if contents]
-
     def streams(self, later: Iterable[Entry], barrier: int) -> set[str]:
         """The streams with a restored timer that had ended by the barrier. `later` has the entries after
         the point, and `barrier` is a log index. If a stream's last record before the barrier may be

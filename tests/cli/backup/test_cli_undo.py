@@ -105,12 +105,11 @@ async def test_the_restore_ends_before_the_newest_deletion_by_a_user(site):
     assert await versions_before_deletion(site) == [3, 4, 5, 6]
 
 
-@pytest.mark.parametrize("erased", ["event", "pending timer", "ended timer", "only a timer"])
+@pytest.mark.parametrize("erased", ["event", "pending timer", "ended timer"])
 async def test_a_restore_before_a_deletion_undoes_an_erasure_only_on_request(site, erased):
     await fill_around_backup(site)
     timer = Timer("t", timedelta(days=9), NewEvent.json("Due"), labels=["eve"] * (erased != "event"))
-    if erased != "only a timer":
-        await site.client.append("eve", NewEvent.json("T", 1), labels=["eve"] * (erased == "event"))
+    await site.client.append("eve", NewEvent.json("T", 1), labels=["eve"] * (erased == "event"))
     await site.client.append("eve", [], timers=[timer])
     await site.client.append("order-1", [], timers=[timer._replace(labels=())])
     await site.client.delete("order-1")
@@ -128,24 +127,15 @@ async def test_a_restore_before_a_deletion_undoes_an_erasure_only_on_request(sit
     assert site.restore("--before-deletion", "order-1", "--undelete")[0] == 0
 
 
-async def test_an_erasure_from_a_stream_that_is_not_restored_needs_no_consent(site):
-    await delete_by_mistake(site)
-    timer = Timer("t", timedelta(days=9), NewEvent.json("Due"))
-    await site.client.append("newcomer", NewEvent.json("T", 1), timers=[timer])
-    await site.client.erase("newcomer")
+async def test_an_erasure_by_label_may_concern_the_deleted_events_that_it_could_not_see(site):
+    await fill_around_backup(site)
+    await site.client.append("order-1", NewEvent.json("T", 1), labels=["eve"])
+    await site.client.delete("order-1")
+    await site.client.append("order-1", NewEvent.json("T", 2), labels=["eve"])
+    await site.client.erase_by_label(["eve"])
     await site.backup()
-    restored = await site.restored("--before-deletion", "order-1")
-    assert {event[2] for event in restored} & {"order-1", "newcomer"} == {"order-1"}
-
-
-async def test_an_erasure_of_versions_after_the_point_needs_no_consent(site):
-    await site.client.append("regular", NewEvent.json("T", 1))
-    await delete_by_mistake(site)
-    await site.client.append("regular", NewEvent.json("T", 2))
-    await site.client.erase("regular", versions=[2])
-    await site.backup()
-    restored = await site.restored("--before-deletion", "order-1")
-    assert [event[2] for event in restored].count("regular") == 1
+    status, printed = site.restore("--before-deletion", "order-1")[:2]
+    assert (status, "--undelete" in printed) == (2, True)
 
 
 async def test_a_truncation_is_undone_if_its_first_backup_follows_the_window(site):
