@@ -108,7 +108,7 @@ def derived(inside: AppendContext, outer: AppendContext | None) -> AppendContext
 def _open_layers(current: AppendContext | None) -> tuple[_Layer, ...]:
     if not isinstance(current, _Entered):
         return () if current is None else (_Layer(None, current),)
-    return tuple(layer for layer in current.layers if layer.block is None or layer.block._is_open)
+    return tuple(layer for layer in current.layers if layer.block is None or layer.block._covers_tasks)
 
 
 def _blocks_of(current: AppendContext | None) -> tuple[ContextBlock, ...]:

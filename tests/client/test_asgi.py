@@ -87,7 +87,8 @@ async def test_a_block_within_a_request_covers_its_tasks_until_the_request_ends(
     async def append_after(moment):
         await moment.wait()
         check_decided(CONTEXT.get())
-        seen.append(labels())
+        with context(labels=["work"]):
+            seen.append(labels())
 
     @app.middleware("http")
     async def of_user(request, call_next):
@@ -107,7 +108,7 @@ async def test_a_block_within_a_request_covers_its_tasks_until_the_request_ends(
     has_responded.set()
     with pytest.raises(InvalidRequest):
         await tasks[0]
-    assert seen == ["user"]
+    assert seen == ["user work"]
 
 
 async def request_after_upload(app, target, status):
