@@ -168,6 +168,8 @@ class _JoinedSession:
         self._overrides = {
             "get_bind": partial(self._get_bind, session.get_bind),
             "connection": partial(self._connection, session.connection),
+            "bind_mapper": partial(self._bind, session.bind_mapper),
+            "bind_table": partial(self._bind, session.bind_table),
             "begin": self._begin,
             "rollback": partial(self._unless_unused, session.rollback),
             "close": partial(self._close, session.close),
@@ -203,6 +205,16 @@ class _JoinedSession:
         if bind_arguments and (bind := bind_arguments.get("bind")) is not None:
             bind_arguments = {"bind": self._binds.route(bind)}
         return connect(bind_arguments, *others, **options)
+
+    def _bind(self, add: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        """A plain session would have given the handler an engine, whose variants are copies."""
+        if any(each is self._binds.connection for each in (*arguments, *options.values())):
+            raise InvalidRequest(
+                "this bind is the connection of the read model's transaction, whose `execution_options`"
+                " would apply to all tables. Derive the bind from `session.bind.engine`",
+                reason="other_engine",
+            )
+        add(*arguments, **options)
 
     def _begin(self, nested: bool = False) -> Any:
         """A handler may begin the session itself."""

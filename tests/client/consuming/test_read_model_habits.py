@@ -373,6 +373,11 @@ def tenant_of_inherited_bind(app):
     return handler
 
 
+def mapper_on_the_connection(app):
+    options = create_tenant(app)
+    return lambda session, _: session.bind_mapper(Row, session.get_bind().execution_options(**options))
+
+
 def variant_of_get_bind(app):
     variant = app.engine.execution_options(tag="variant")
     app.session_class.get_bind = lambda *_, **__: variant
@@ -447,7 +452,14 @@ async def test_a_sessionmaker_with_another_engine_is_refused(app):
 
 @pytest.mark.parametrize("kind", ENGINES[:2])
 @pytest.mark.parametrize(
-    "habit", [second_database, caught_write_to_a_second_pool, tenant_of_a_listener, setting_of_one_engine]
+    "habit",
+    [
+        second_database,
+        caught_write_to_a_second_pool,
+        tenant_of_a_listener,
+        setting_of_one_engine,
+        mapper_on_the_connection,
+    ],
 )
 async def test_a_session_that_cannot_stay_in_the_transaction_writes_nothing(app, habit):
     table, handler, _ = app.with_sessions(habit)
