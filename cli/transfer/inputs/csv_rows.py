@@ -92,7 +92,7 @@ def as_json(
     if any(re.search(r"\w", line) and not re.match(r"\W*sep=", line) for line in unexplained):  # Excel's
         warn(f"the header is line {header.line}; the text above it is not imported")
     yield b"\n" * len(above)
-    table, text, written, source.row_bytes = _Table(header, columns, warn), bytearray(b"\n"), 0, 0
+    table, text, written, source.row_bytes = _Table(header, above, columns, warn), bytearray(b"\n"), 0, 0
     csv.field_size_limit(max(csv.field_size_limit(), bytes_max))
     rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.is_padded, strict=True)
     try:
@@ -231,10 +231,22 @@ def _listed(names: Collection[str]) -> str:
     return " and ".join(map(repr, names))
 
 
+def _title_of(cell: str) -> str:
+    """The first cell of a line, without what differs between the files of one program."""
+    return "#" if _COMMENT.match(cell) else cell
+
+
 class _Table:
     """Converts the rows under the first header, and under later ones with the same names."""
 
-    def __init__(self, header: _Header, columns: Columns, warn: Callable[[str], object]) -> None:
+    def __init__(
+        self, header: _Header, above: list[str], columns: Columns, warn: Callable[[str], object]
+    ) -> None:
+        as_rows = [
+            row for line in above for row in _readings(0, line) if len(row.cells) == len(header.cells)
+        ]
+        self._titles = {_title_of(row.cells[0]) for row in as_rows} - {""}
+        """How the lines above the header begin that would fit as rows. A joined file has them again."""
         self._header, self._warn = header.cells, warn
         self._lower_names = {cell.lower() for cell in header.cells if cell}
         self._naming_at = _positions(columns.naming, header)
@@ -258,6 +270,11 @@ class _Table:
         if self._is_header(stripped):
             self._order = self._order_of(stripped)
             return None
+        if self._titles and _title_of(stripped[0]) in self._titles:
+            raise InvalidRequest(
+                "the row begins like a line above the header, and may be the title of another file."
+                " Import each file separately, or remove the lines above the headers"
+            )
         if self._order:
             if len(cells) < len(self._order):
                 raise InvalidRequest(f"the row has too few cells, and may be cut off. {NO_EVENT}")

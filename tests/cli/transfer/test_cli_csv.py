@@ -210,6 +210,13 @@ def test_a_comment_is_the_header_if_no_other_follows():
     assert rows_of("# no,order,event\n1,s,T\n") == [{"# no": "1", "order": "s", "event": "T"}]
 
 
+@pytest.mark.parametrize("title", ["Period,{},", "Period:,{},", "# export of {},a,b"])
+def test_the_title_of_a_joined_file_is_no_event(title):
+    files = [f"{title.format(month)}\norder,event,who\ns,T,Ann\n" for month in ("March", "April")]
+    with pytest.raises(InvalidRequest):
+        rows_of("".join(files))
+
+
 def test_one_setting_above_three_columns_is_skipped():
     assert len(rows_of("Period,March,\norder,event,who\ns,T,Ann\n")) == 1
 
