@@ -67,7 +67,6 @@ from allsource.storage.model.reads.pages import (
     PageRead,
     addressed_partition,
     newest_of,
-    of_types,
     read_from,
 )
 from allsource.storage.model.stream_names.prefixes import given_prefix
@@ -368,8 +367,9 @@ class ReadRoutes(ServiceRoutes):
             size = sum(piece.chunk.raw_size for piece in page.slices)
             if not page.next_from or size > self.limits.read_bytes_max:
                 break
-            events = await connection_context_of(request).work(effort_of(following), following.events)
-            if (left := left - len(of_types(events, read.types, read.not_types))) <= 0:
+            select = partial(responses.wanted_events, following, read)
+            left -= len(await connection_context_of(request).work(effort_of(following), select))
+            if left <= 0:
                 break
             rest = read_from(read, page.next_from)._replace(limit=left)
             following = await self.call(request, rest, type(page), left_ms())

@@ -178,6 +178,7 @@ async def test_the_other_events_of_a_batch_do_not_count_for_a_filtered_read():
     with MemoryNode(partitions=1) as node:
         async with node.client(timeout_s=60) as client, aiohttp.ClientSession(node.http) as http:
             for _ in range(batches):
-                await client.append("s", [NewEvent.json(type) for type in batch])
-            async with http.get("/v1/streams/s/events?type=Rare&timeout=60s") as response:
-                assert len((await response.json())["events"]) == batches
+                await client.append("{s}", [NewEvent.json(type) for type in batch])
+            for path in ("streams/{s}/events?type=Rare", 'tags/s/events?query=[{"types":["Rare"]}]'):
+                async with http.get(f"/v1/{path}&timeout=60s") as response:
+                    assert len((await response.json())["events"]) == batches
