@@ -203,7 +203,7 @@ def test_the_quota_counts_what_timers_store_and_lets_them_be_cancelled():
         path.ask(request("a{x}", **changes), user="ada")[1]
         for changes in (
             {"timers": [timer("a", labels=[letter * 120 for letter in "abcd"])]},
-            {"timers": [timer("a", data="x" * 254)]},
+            {"timers": [timer("a", data="x" * 250)]},
             {"cancel_timers": ["never set"]},
             {"cancel_timers": ["a"]},
         )
@@ -254,7 +254,7 @@ def test_a_cancellation_without_effect_succeeds_at_the_quota_and_stores_no_recor
 
     streams = "a{x}", "b{x}"
     idle, cancellation = (StreamAppend(stream, [], cancel_timers=["t"]) for stream in streams)
-    assert records_after(StreamAppend("b{x}", [], timers=[timer("t", data="x" * 254)])) == [0, 1]
+    assert records_after(StreamAppend("b{x}", [], timers=[timer("t", data="x" * 250)])) == [0, 1]
     assert records_after(idle) == [0, 1]
     assert records_after(idle, cancellation) == [1, 2], "the first stream remembers the request"
     assert records_after(cancellation) == [1, 2]

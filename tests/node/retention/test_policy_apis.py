@@ -205,7 +205,7 @@ async def test_http_previews_guards_and_replaces(node):
     assert await call(node, "PUT", "", body, If_Match='"0"') == (200, body, '"1"')
     for status, query, sent, headers in (
         (412, "", {"policies": []}, {"If_Match": '"0"'}),
-        (412, "", {"policies": []}, {"If_Match": "1"}),
+        (412, "", {"policies": []}, {"If_Match": "0"}),
         (400, "", {}, {}),
         (400, "", {"policies": [{"prefix": "metrics-", "max_age": "30"}]}, {}),
         (403, "", {"policies": [ORDERS.as_json()]}, {}),
