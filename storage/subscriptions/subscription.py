@@ -232,6 +232,7 @@ class Subscription:
         """The fetched spans, each with its `size_of`."""
         self._begun: tuple[EventSource, Span] | None = None
         self.unfinished = Unfinished()
+        """What the application's loop has received last."""
         self._has_read = False
         """Until then, a standby means a wrong address, and not a failover."""
         self._changed = asyncio.Event()

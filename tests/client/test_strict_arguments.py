@@ -1,5 +1,7 @@
 """Values that could be mistaken for "no limit" or "no check" are rejected, by every kind of store."""
 
+from functools import partial
+
 import pytest
 
 from allsource import InvalidRequest, NewEvent, open_repository
@@ -17,15 +19,15 @@ async def store(request):
                 yield client
 
 
-async def test_a_zero_is_neither_a_limit_nor_a_start(store):
+async def test_a_zero_is_neither_a_limit_nor_a_backward_start(store):
     await store.append("s{t}", NewEvent.json("T"))
     for read, arguments, name in (
         (store.read_stream, ["s{t}"], "limit"),
         (store.read_partition, [0], "limit"),
         (store.read_tag, ["t"], "limit"),
         (store.list_streams, [], "limit"),
-        (store.read_stream, ["s{t}"], "from_version"),
-        (store.read_partition, [0], "from_position"),
+        (partial(store.read_stream, backward=True), ["s{t}"], "from_version"),
+        (partial(store.read_partition, backward=True), [0], "from_position"),
     ):
         with pytest.raises(InvalidRequest, match=f"^{name} must be"):
             await read(*arguments, **{name: 0})

@@ -63,13 +63,16 @@ def test_the_document_avoids_a_construct(fault: str) -> None:
 
 
 def test_an_optional_list_may_be_empty_because_clients_send_it_so() -> None:
-    """Except in an erasure: a list that is empty by mistake must not erase everything."""
+    """Except where a list that is empty by mistake would erase or select everything."""
     assert [
         f"{path}/{name}"
         for path, one in objects(DOCUMENT)
         for name, field in one.get("properties", {}).items()
         if field.get("minItems") and name not in one.get("required", ())
-    ] == ["/components/schemas/Erase/versions"]
+    ] == [
+        f"/components/schemas/{name}"
+        for name in ("Erase/versions", "JoinGroup/prefixes", "JoinGroup/types")
+    ]
 
 
 def test_a_response_has_one_media_type_because_clients_accept_all_and_parse_one() -> None:
