@@ -45,7 +45,7 @@ def test_the_image_has_the_libraries_of_every_feature_in_the_tested_versions() -
 
     installed = pins(*re.findall(r"-r (\S+\.lock)", (DEPLOY / "docker/Dockerfile").read_text()))
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    features = extras.keys() - {"all", "compile", "dev"}
+    features = extras.keys() - {"all", "compile", "dev", "integrations"}
     features -= {"django", "sqlalchemy"}  # only an application uses them, and no command
     assert {Requirement(text).name for extra in features for text in extras[extra]} <= installed.keys()
     assert installed.items() <= pins("scripts/locks/requirements.lock").items()

@@ -36,16 +36,26 @@ def lowered(module: str, source: str) -> str:
     imports = f"{_FUTURE}; from typing import TYPE_CHECKING, Final"
     if module != _STRUCTS:
         imports += f"; from {_STRUCTS} import LoweredStruct, interpreted"
+    _add_imports(imports, tree, lines)
     for statement in tree.body:
         match statement:
-            case ast.ImportFrom(module="__future__"):
-                lines.replace(statement, imports)
-                lines.put_below(statement, "if TYPE_CHECKING: from mypy_extensions import mypyc_attr")
             case ast.Assign(targets=[ast.Name(id=name)]) if _CONSTANT.fullmatch(name):
                 lines.edit(statement, f"^{name} =", f"{name}: Final =")
             case ast.ClassDef():
                 _lower_class(f"{module}.{statement.name}", statement, lines)
     return lines.text()
+
+
+def _add_imports(imports: str, tree: ast.Module, lines: _ModuleText) -> None:
+    """They take the place of the module's own future import, or else the empty line above its imports."""
+    first, *others = (each for each in tree.body if isinstance(each, ast.Import | ast.ImportFrom))
+    if isinstance(first, ast.ImportFrom) and first.module == "__future__":
+        lines.replace(first, imports)
+        last: ast.stmt = first
+    else:
+        lines.put_above(first, imports)
+        last = [first, *others][-1]
+    lines.put_below(last, "if TYPE_CHECKING: from mypy_extensions import mypyc_attr")
 
 
 def _check_handlers(name: str, function: ast.AST) -> None:

@@ -26,7 +26,7 @@ from packaging.utils import canonicalize_name
 
 from allsource.config.version import VERSION
 
-FOR_TESTS = {"dev", "integrations"}
+TEST_EXTRAS = {"dev", "integrations"}
 """The extras that add no feature. `integrations` is the part of `dev` whose lower bounds are tested."""
 LOCK = Path(__file__).resolve().parents[1] / "locks" / "requirements.lock"
 ALLOWED = frozenset(
@@ -38,7 +38,7 @@ ALLOWED = frozenset(
 )
 """SPDX identifiers of licences that require only a notice."""
 FOR_TESTS = dict.fromkeys(("psycopg", "psycopg-binary", "psycopg-pool"), "LGPL-3.0-only")
-"""Packages with another licence, which only the extras for tests may name: allsource accepts their objects."""
+"""Packages with another licence, which only `TEST_EXTRAS` may name: allsource accepts their objects."""
 _BY_CLASSIFIER = {
     "License :: OSI Approved :: Apache Software License": "Apache-2.0",
     "License :: OSI Approved :: MIT License": "MIT",
@@ -69,7 +69,7 @@ class Material(NamedTuple):
         """Whether each licence that it names is allowed."""
         named = set(re.findall(r"[^\s()]+", self.licence)) - {"AND", "OR"}
         if FOR_TESTS.get(self.name) == self.licence:
-            extras = set(distribution("allsource").metadata.get_all("Provides-Extra") or ()) - FOR_TESTS
+            extras = set(distribution("allsource").metadata.get_all("Provides-Extra") or ()) - TEST_EXTRAS
             return self.name not in needed_by("allsource", extras)
         return bool(named) and named <= ALLOWED
 

@@ -100,3 +100,9 @@ def test_handlers_that_mypyc_would_confuse_are_refused() -> None:
     lowered("m", text % "other")
     with pytest.raises(ValueError, match=r"m\.f: Ours and Exception are both caught as `error`"):
         lowered("m", text % "error")
+
+
+def test_a_module_without_the_future_import_gets_the_imports_too() -> None:
+    namespace: dict[str, object] = {}
+    exec(lowered("allsource.example", '"""A module."""\n\nimport os\n\nNAME = os.name\n'), namespace)
+    assert {"Final", "NAME"} <= namespace.keys()
