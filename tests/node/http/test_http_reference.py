@@ -141,11 +141,9 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:  # noqa: C901
         yield from ((route, "timeout", value, True) for value in ("1ms", "60s", "1500ms", "2s", "1500"))
         yield from ((route, "timeout", value, False) for value in ("0ms", "60001ms", "1m"))
         for name, _, allowed in parameters_of(route):
-            if allowed == "from 1":
+            if allowed in ("from 1", "from 1, or 0 if forward"):
+                yield route, name, "0", allowed != "from 1"
                 yield from ((route, name, value, True) for value in ("1", str(2**63 - 1)))
-                yield from ((route, name, value, False) for value in ("0", "-1", str(2**63), "x"))
-            elif allowed == "from 1, or 0 if forward":
-                yield from ((route, name, value, True) for value in ("0", "1", str(2**63 - 1)))
                 yield from ((route, name, value, False) for value in ("-1", str(2**63), "x"))
             elif name == "token":
                 yield route, name, "nonsense", False
