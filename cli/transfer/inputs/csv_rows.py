@@ -242,11 +242,10 @@ class _Table:
     def __init__(
         self, header: _Header, above: list[str], columns: Columns, warn: Callable[[str], object]
     ) -> None:
-        as_rows = [
-            row for line in above for row in _readings(0, line) if len(row.cells) == len(header.cells)
-        ]
-        self._titles = {_title_of(row.cells[0]) for row in as_rows} - {""}
+        wide = (line for line in above if line.count(header.delimiter) >= len(header.cells) - 1)
+        self._titles = {_title_of(line.partition(header.delimiter)[0].strip().strip('"')) for line in wide}
         """How the lines above the header begin that would fit as rows. A joined file has them again."""
+        self._titles.discard("")
         self._header, self._warn = header.cells, warn
         self._lower_names = {cell.lower() for cell in header.cells if cell}
         self._naming_at = _positions(columns.naming, header)
