@@ -294,7 +294,7 @@ def test_the_states_hold_beside_nodes_of_the_previous_release(page: Page, three_
     assert re.search(f"^n3 +.*{REPLACED}", old_command, re.M)
 
     cluster.kill("n1")
-    expect(banner).to_contain_text(re.compile("n3: empty disk.*via n2"))
+    expect(banner).to_contain_text(re.compile("no quorum.*via n2"))
     assert re.search(r"^NO_QUORUM: ", command(cluster, "status"), re.M)
     status = json.loads(command(cluster, "status --json"))
     assert [node["conditions"][0]["kind"] for node in status["nodes"]] == ["down", "up", "empty_disk"]
