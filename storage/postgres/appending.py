@@ -46,6 +46,7 @@ from allsource.storage.model.appends.kept_ids import keeps_ids
 from allsource.storage.model.appends.receipts import SLOTS
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
 from allsource.storage.model.deletion.deletions import Deletion, DeletionState, applied, mark_name
+from allsource.storage.model.deletion.taken import Taken
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler, with_content
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
@@ -122,6 +123,8 @@ class LockedState:
     timer_records: dict[str, tuple[StreamTimers, Place]] = field(default_factory=dict)
     unused_ids: set[bytes] = field(default_factory=set)
     """The ids to which `known` does not apply. Only a firing and an import tell them apart."""
+    taken: tuple[Taken, ...] = ()
+    """The events that the request deletes."""
     history_id: int = ORIGIN
     timer_bytes: int = 0
     """Always 0, because the records were read in advance."""
@@ -146,6 +149,9 @@ class LockedState:
 
     def deletion(self, stream: str) -> DeletionState:
         return self.records[stream].state
+
+    def taken_by(self, command: Deletion, last: int, *, may_pause: bool) -> tuple[Taken, ...]:
+        return self.taken
 
     def tag(self, tag: str) -> tuple[int, int]:
         return self.tags[tag], 0
@@ -352,6 +358,8 @@ class Appending:
             dict(zip(asked, records, strict=True)),
             history_id=self.history,
         )
+        if command and command.deletes_events:
+            log = replace(log, taken=await deleting.taken_by(connection, command))
         if command and command.is_timer_barrier and await timers.needs_barrier(connection, self.partition):
             log = replace(log, marks={**log.marks, COUNT_MARK: MarkAt(0, 0, position + 1, 0)})
         if may_change_timers(self.request) and (

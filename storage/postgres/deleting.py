@@ -30,9 +30,10 @@ from allsource.storage.model.deletion.deletions import (
     record_of,
     replaces,
 )
+from allsource.storage.model.deletion.taken import Taken
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, tag_of
-from allsource.storage.model.times import as_datetime
+from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import kept_ids
 
 TAG_MARKS = "$tag/"
@@ -80,6 +81,11 @@ _ROWS = """ctid = ANY (ARRAY(
         SELECT ctid FROM events WHERE stream_id = w.stream AND version BETWEEN w.low AND w.high
         ORDER BY version) AS found))"""
 _DELETE = f"DELETE FROM events WHERE {_ROWS}"
+_TAKEN = f"""
+    SELECT event_type, min(position), max(position), max(timestamp), NOT ({HAS_CONTENT})
+    FROM (SELECT * FROM events WHERE stream_id = $1 AND version BETWEEN 1 AND $2 ORDER BY version) AS found
+    GROUP BY 1, 5 ORDER BY 3
+"""
 _ERASE = f"""
     UPDATE events SET data = '', metadata_bytes = '', payload = NULL, metadata = NULL, encoding = {JSON}
     WHERE {_ROWS} AND {HAS_CONTENT}
@@ -221,6 +227,15 @@ async def records(connection: Any, streams: Sequence[tuple[int, str]]) -> list[R
     partitions, names = [partition for partition, _ in streams], [mark_name(name) for _, name in streams]
     rows = await connection.fetch(_RECORDS, partitions, names)
     return [Record(position or 0, state_in(state)) for position, state in rows]
+
+
+async def taken_by(connection: Any, command: Deletion) -> tuple[Taken, ...]:
+    """The stored events that a `delete` or a truncation takes."""
+    last = command.before - 1 if command.operation == "truncate" else NUMBER_MAX
+    return tuple(
+        Taken(event_type, low, high, as_microseconds(time), is_erased)
+        for event_type, low, high, time, is_erased in await connection.fetch(_TAKEN, command.stream, last)
+    )
 
 
 async def apply(connection: Any, changes: Sequence[Change]) -> None:

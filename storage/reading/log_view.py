@@ -14,7 +14,8 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.appends.conditions import Matched, Unfinished
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
-from allsource.storage.model.deletion.deletions import DeletionState, bitmaps_of, record_in
+from allsource.storage.model.deletion.deletions import Deletion, DeletionState, bitmaps_of, record_in
+from allsource.storage.model.deletion.taken import Taken
 from allsource.storage.model.deletion.views import DeletionRecords, head_of
 from allsource.storage.model.entry import Entry, NewAppend, Part, Place
 from allsource.storage.model.history import Lineage, current_history
@@ -28,6 +29,7 @@ from allsource.storage.model.timer_state.timer_scan import Pausing, finished
 from allsource.storage.pacing import pacer_of
 from allsource.storage.reading.committed import began_with_kept_ids, was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
+from allsource.storage.reading.taking import TakingScan
 from allsource.storage.reading.timers import DecodedRecords, record_at
 
 HEADS_MAX = 4096
@@ -55,6 +57,7 @@ class LogView:
         "_lineage",
         "_marks",
         "_records",
+        "_scans",
         "_tagged",
         "_tags",
         "_timers",
@@ -92,6 +95,8 @@ class LogView:
         self._ids: dict[bytes, Place] = {}
         self._deletions: dict[str, DeletionState] = {}
         """The states that storage does not have yet."""
+        self._scans: dict[str, dict[Deletion, TakingScan]] = {}
+        """By stream, the progress of the deletions that are not decided yet."""
         self._timers: dict[str, tuple[bytes, Place]] = {}
         """The timer records that storage does not have yet, by their marks."""
         self._records = DeletionRecords(indexes, partition)
@@ -118,6 +123,16 @@ class LogView:
         """The effect of the stream's deletions so far."""
         state = self._deletions.get(stream)
         return self._records.state_at(stream)[0] if state is None else state
+
+    def taken_by(self, command: Deletion, last: int, *, may_pause: bool) -> tuple[Taken, ...] | None:
+        """See `decision.DecisionLog.taken_by`."""
+        stream = command.stream
+        if stream not in self._scans and len(self._scans) >= HEADS_MAX:  # of abandoned requests
+            del self._scans[next(iter(self._scans))]
+        scans = self._scans.setdefault(stream, {})
+        if command not in scans:
+            scans[command] = TakingScan(self._indexes, self.partition, stream, self.deletion(stream))
+        return scans[command].until(last, may_pause=may_pause)
 
     def timers(self, stream: str) -> tuple[StreamTimers, Place]:
         """See `timer_records.TimerLog.timers`."""
@@ -249,6 +264,7 @@ class LogView:
     def _deleted(self, packed: bytes, index: int) -> None:
         command, state = record_in(Chunk(1, len(packed), PLAIN, packed))
         self._deletions[command.stream] = state.with_archive(bitmaps_of(command.stream, self.mark))
+        self._scans.pop(command.stream, None)
         version, _ = self.head(command.stream)
         self._heads[command.stream] = (state.head_version(abs(version)), index)
 
@@ -294,6 +310,7 @@ class LogView:
         self._unwritten_labels = 0
         self._marks.clear()
         self._deletions.clear()
+        self._scans.clear()
         self._timers.clear()
         self._decoded.clear()
         self._records.clear()

@@ -30,10 +30,12 @@ from allsource.node.requests.write.run_clock import RUN_US, SHARED_RUN_US, RunCl
 from allsource.node.requests.write.tag_quota import LIMIT
 from allsource.node.requests.write.validator import Validator
 from allsource.storage.interface import Storage
+from allsource.storage.model.appends.append import deletion_in
 from allsource.storage.model.appends.decision import (
     DuplicateIds,
     ExpectationFailed,
 )
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import NewAppend
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -247,12 +249,14 @@ class Batcher:
 
     def resume_search(self, context: AppendContext, search: Searching, *, ok: bool) -> None:
         """Handle the result of the read barrier for a step of a search, and queue the next."""
+        is_late = 2 * self._clock.now_us() > context.started_us + context.deadline_us
         if not ok:
             self._responder.retry(context)
-        elif 2 * self._clock.now_us() > context.started_us + context.deadline_us:
+        elif is_late and deletion_in(context.request) is None:
             self._responder.refuse(context, _too_far_behind(search.checked_to))
-        elif context.reply is not None:
-            context.checked_to, context.timer_scan = search.checked_to, search.scan
+        elif context.reply is not None:  # a late deletion leaves the remaining types unknown
+            context.checked_to = NUMBER_MAX if is_late else search.checked_to
+            context.timer_scan = search.scan
             self.submit(context)
 
     # -- holding appends for a consistent cut (`node.cut`)
@@ -326,7 +330,7 @@ def _too_far_behind(checked_to: int) -> Overloaded:
 
 
 class _SearchStep:
-    """A step of a search, for a condition or in timer records, that waits for its `reads.Barrier`."""
+    """A step of a search (`Searching`) that waits for its `reads.Barrier`."""
 
     __slots__ = ("_batcher", "_context", "_search")
 

@@ -51,7 +51,7 @@ class Skipping:
 
 
 class Searching:
-    """An unfinished search, for a condition or in timer records, and what its next step needs."""
+    """An unfinished search, for a condition, a deletion or timers, and what its next step needs."""
 
     __slots__ = ("checked", "checked_to", "scan")
 

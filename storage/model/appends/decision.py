@@ -45,6 +45,7 @@ from allsource.storage.model.appends.append import AppendRequest, StreamCheck, d
 from allsource.storage.model.appends.conditions import Matched, Unfinished
 from allsource.storage.model.appends.kept_ids import keeping
 from allsource.storage.model.appends.receipts import SLOTS, Receipt, ReceiptKey, key_reused
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_chunks, unpack_chunks
 from allsource.storage.model.deletion.deleted_parts import SKIPPED_TYPE, DeletedPart
 from allsource.storage.model.deletion.deletions import (
@@ -55,7 +56,9 @@ from allsource.storage.model.deletion.deletions import (
     mark_name,
     nothing_to_remove,
     record_marks,
+    with_taken,
 )
+from allsource.storage.model.deletion.taken import Taken, unknown
 from allsource.storage.model.entry import (
     Append,
     LabelledPart,
@@ -83,6 +86,7 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, KEPT_IDS_MARK, SYSTEM_PREFIX, tag_of
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 from allsource.storage.model.timer_state.timer_records import COUNT_MARK, TimerLog
 
 _PART_OVERHEAD = 64
@@ -108,6 +112,11 @@ class DecisionLog(TimerLog, Protocol):
 
     def deletion(self, stream: str) -> DeletionState:
         """The effect of the stream's deletions so far."""
+        ...
+
+    def taken_by(self, command: Deletion, last: int, *, may_pause: bool) -> tuple[Taken, ...] | None:
+        """The stream's events that are not deleted yet, up to the version `last`. None if there are more to
+        examine: call it again. Unless it `may_pause`, those count as unknown."""
         ...
 
     def tag(self, tag: str) -> tuple[int, int]:
@@ -154,8 +163,8 @@ def decide(
 ) -> NewAppend | DuplicateIds | ExpectationFailed | Unfinished:
     """Return the append with its versions, or the reason not to write it. `checked` is the result of
     `check_append`. With `may_skip`, a deletion may skip versions, and the caller must write its
-    `skipped_versions`. `Unfinished` means that the condition has more events to examine: call again with
-    its `checked_to`."""
+    `skipped_versions`. `Unfinished` means that the condition or the deletion has more events to examine:
+    call again with its `checked_to`. With `NUMBER_MAX` instead, a deletion examines no more."""
     if (known := _earliest_known(request, checked, log)) is not None:
         return _decide_known(request, checked, known)
     has_guards = (
@@ -171,7 +180,7 @@ def decide(
     several = len(request.parts) > 1
     for stream, expected, chunks in request.parts:
         if stream.startswith(DELETIONS):
-            return _decide_deletion(request, log, may_skip)
+            return _decide_deletion(request, log, may_skip, checked_to != NUMBER_MAX)
         count, first_id, types = checked[len(decided)]
         version, index = log.head(stream)
         if several:
@@ -318,8 +327,8 @@ def _decide_condition(
 
 
 def _decide_deletion(
-    request: AppendRequest, log: DecisionLog, may_skip: bool
-) -> NewAppend | ExpectationFailed:
+    request: AppendRequest, log: DecisionLog, may_skip: bool, may_pause: bool
+) -> NewAppend | ExpectationFailed | Unfinished:
     """Return the record to append to the deletion stream, or the reason not to."""
     records, _, chunks = request.parts[0]
     command = command_in(chunks)
@@ -345,7 +354,27 @@ def _decide_deletion(
     if request.remembered is not None and request.timestamp_us is not None:
         from_us = max(state.remembered_from_us, request.remembered.from_us)
         state = msgspec.structs.replace(state, remembered_from_us=from_us)
-    return deletion_record(records, chunks, command, state, log)
+    complete = _with_taken(state, command, records, log, may_pause)
+    return Unfinished(0) if complete is None else deletion_record(records, chunks, command, complete, log)
+
+
+def _with_taken(
+    state: DeletionState, command: Deletion, records: str, log: DecisionLog, may_pause: bool
+) -> DeletionState | None:
+    """Add the types of the deleted events to a new state (rule 154). None if that takes another step."""
+    stream = command.stream
+    if state.first_version == 1 or is_snapshot_stream(stream):
+        return state
+    before, previous = log.deletion(stream), log.mark(mark_name(stream))
+    last, found = min(state.first_version - 1, abs(log.head(stream)[0])), list[Taken]()
+    if last >= before.first_version:
+        if (stored := log.taken_by(command, last, may_pause=may_pause)) is None:
+            return None
+        found += stored
+    if last < state.first_version - 1:  # it skips versions
+        found.append(unknown())
+    earlier = before.taken_in(0 if previous is None else previous.position)
+    return with_taken(state, command, earlier, found, log.head(records)[0] + 1)
 
 
 def _decide_barrier(

@@ -3,6 +3,7 @@
 Modules
     deletions        truncating, deleting and erasing: the commands, and their effect on readers
     views            looks up and caches the deletion states in a log
+    taken            the types of the events that a stream has lost
     deleted_parts    what identifies a deleted append when it moves to another cluster
     erasure_archive  the erased versions that no longer fit into a deletion record
     erasure_receipt  the copies of erased data, and whether each is clear

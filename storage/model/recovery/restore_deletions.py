@@ -35,7 +35,9 @@ from allsource.storage.model.deletion.deletions import (
     merged,
     record_in,
     record_marks,
+    with_taken,
 )
+from allsource.storage.model.deletion.taken import Taken, unknown
 from allsource.storage.model.entry import (
     GAP,
     Append,
@@ -322,16 +324,25 @@ class LogRepair:
                 yield from self._tail_appends(name, last_tag_numbers, event_ids)
             state = stream.state
             for command in _commands_for(self._missing_in(name)):
+                taken = state.taken_in(record_number)
                 outcome = applied(command, state, stream.last_version)
                 if not isinstance(outcome, DeletionState):
                     raise outcome
                 # The restore writes this record, so it must not count as a user's (rule 109).
                 state = replace(outcome, by_user=False) if outcome.by_user else outcome
                 record_number += 1
+                found = self._taken_later(name) if command.only_truncates else ()
+                state = with_taken(state, command, taken, found, record_number)
                 marks = record_marks(name, record_number, state, archive_marks.get)
                 # The first mark points to the record, and the others are bitmaps.
                 archive_marks.update((mark.name, mark) for mark in marks[1:])
                 yield self._record(marks, next(event_ids), command, state)
+
+    def _taken_later(self, name: str) -> list[Taken]:
+        """What the stream has lost after the point. The new log uses the later positions again."""
+        known = self._streams[name].state.taken or ()
+        later = [each for each in self._later.states[name].taken or () if each not in known]
+        return [Taken(each.type, each.first, 0, 0, each.erased) for each in later] or [unknown()]
 
     def _tail_appends(
         self, name: str, last_tag_numbers: dict[str, int], event_ids: Iterator[bytes]
