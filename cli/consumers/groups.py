@@ -470,6 +470,31 @@ def reset(
     return 0
 
 
+@groups.command("accept-gaps")
+@target_options
+@click.argument("name")
+@dry_run_option("the gaps")
+def accept_gaps(target: Target, name: str, *, dry_run: bool) -> int:
+    """Let a read model continue without deleted events.
+
+    A read model stops before deleted events that it selects and has not handled. This accepts and lists the
+    present gaps. A later deletion stops it again.
+    """
+    gaps = _ask(target, name, lambda group: group.gaps() if dry_run else group.accept_gaps())
+    for gap in gaps:
+        say(printable(f"{gap.stream}: {', '.join(gap.types) or 'unknown types'}"))
+    streams = pluralize(len({gap.stream for gap in gaps}), "stream")
+    if not gaps:
+        say(f"group {name} has no gaps")
+    elif dry_run:
+        say(f"group {name} lacks deleted events of {streams}")
+    else:
+        say(f"group {name} continues without the deleted events of {streams}")
+    if dry_run:
+        say(NOTHING_CHANGED)
+    return 0
+
+
 @groups.command("reset-filter")
 @target_options
 @click.argument("name")

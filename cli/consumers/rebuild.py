@@ -19,11 +19,11 @@ from allsource.cli.loop import run_loop
 from allsource.cli.options import NOTHING_CHANGED, confirm, dry_run_option, yes_option
 from allsource.cli.output import note, say, to_type
 from allsource.cli.targets import name_store_of
-from allsource.client import AllsourceError, Client, Consumer, EventsDeleted, GroupState, HandlerFailed
+from allsource.client import AllsourceError, Client, GroupState, HandlerFailed
 from allsource.client.blocking import BlockingConsumer
 from allsource.client.client import without_maintenance
 from allsource.client.consuming.consumer import access_of, attended, options_of
-from allsource.client.read_models.rebuild import check_nothing_deleted, store_progress, table_and_clear
+from allsource.client.read_models.rebuild import check_no_gaps, table_and_clear
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import is_async
@@ -44,7 +44,7 @@ _POLL_S, _STUCK_POLL_S = 0.2, 2.0
 )
 @click.option("--group", metavar="NAME", help="The group to rebuild, if NAME gives several.")
 @click.option(
-    "--skip-deleted", is_flag=True, help="Rebuild even if some of the group's events are deleted."
+    "--skip-deleted", is_flag=True, help="Accept the present gaps: deleted events that the group selects."
 )
 @dry_run_option("the group that would be rebuilt")
 @yes_option
@@ -94,9 +94,8 @@ async def _rebuild(
         table_and_clear(options, clear)
         if options.clear is not None and clear not in (None, options.clear):
             note(f"--clear replaces the `clear` that group {job.name} declares")
-        is_strict = options.on_deleted == "raise"
-        if not skip_deleted or is_strict:
-            await _check_deleted(job.value, job.consumer, skip_deleted=skip_deleted)
+        if options.stops_at_gaps and not skip_deleted:
+            await _in_loop_of(job.value, check_no_gaps(access, options, "pass --skip-deleted"))
         if dry_run:
             say(f"group {job.name} would be emptied and rebuilt")
             if skips := await _in_loop_of(job.value, read_skips(access, job.name)):
@@ -106,19 +105,15 @@ async def _rebuild(
             say(NOTHING_CHANGED)
             return
         stored = await _in_loop_of(job.value, read_definition(access.store, job.name))
-        await _call(job.value.rebuild, clear, on_deleted="skip" if skip_deleted else "raise")
+        await _call(job.value.rebuild, clear, on_deleted="skip" if skip_deleted else None)
         if stored.filter is not None and not stored.filter.covers(options_of(job.consumer).filter):
             note(
-                f"workers with the former filter ({stored.filter}) handle nothing from now on; replace them"
+                f"replace the workers with the former filter ({stored.filter}); a restart would restore it"
             )
         advice = f"its workers continue; wait for them with `{to_type('groups', 'wait', job.name)}`"
-        if skip_deleted and is_strict:
-            advice = "run it again, because the group's workers stop at deleted events"
         note(f"group {job.name} starts from the beginning. If this command ends early, {advice}")
-        with attended(job.consumer, skips_deleted=skip_deleted):
+        with attended(job.consumer):
             await _run_until_caught_up(job.value, job.name, options_of(job.consumer).filter)
-        if skip_deleted and is_strict:
-            await _in_loop_of(job.value, store_progress(access, options))
         say(f"group {job.name} is rebuilt")
 
 
@@ -126,25 +121,6 @@ def _leave_timers(job: Job, *, only_reads: bool) -> None:
     """Keep a client that this command opens from firing a database's timers."""
     if job.consumer is not None and isinstance(client := access_of(job.consumer).store, Client):
         without_maintenance(client, only_reads=only_reads)
-
-
-async def _check_deleted(given: Any, consumer: Consumer[Any], *, skip_deleted: bool) -> None:
-    """Refuse a rebuild that lacks deleted events without the flag, or that would stop running workers."""
-    name, client = options_of(consumer).group, _client_of(given)
-    try:
-        await _in_loop_of(given, check_nothing_deleted(access_of(consumer), options_of(consumer)))
-    except EventsDeleted as error:
-        found = f"group {name}: events of stream {error.details['stream']!r} were deleted"
-        if not skip_deleted:
-            raise click.ClickException(
-                f"{found}, so a rebuild may lack their effects. Nothing was changed. To rebuild from the"
-                " remaining events, pass --skip-deleted"
-            ) from None
-        if any(each.member for each in (await _call(client.group(name).state)).partitions):
-            raise click.ClickException(
-                f'{found}, and its running workers would fail there, because they have on_deleted="raise".'
-                " Nothing was changed. Stop the workers until the rebuild has finished"
-            ) from None
 
 
 async def _in_loop_of[T](consumer: Any, work: Coroutine[Any, Any, T]) -> T:

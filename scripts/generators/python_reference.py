@@ -71,7 +71,7 @@ PAGES = {
         "[consumer groups](../../guides/consumer-groups.md). `run_worker` is in `allsource.worker`.",
         """Subscription Batch Notice Consumer Context Backoff Park RetryAfter handler_time_left_s
         SqliteTable PostgresTable PsycopgTable SqlAlchemyTable run_worker Schedule ConsumerGroup
-        GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent DiscardedEvent
+        GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent DiscardedEvent Gap
         StreamStanding UnavailablePartition""",
     ),
     "repository": Page(

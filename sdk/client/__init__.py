@@ -108,6 +108,7 @@ if TYPE_CHECKING:
     from allsource.client.consuming.group import (
         ConsumerGroup,
         DiscardedEvent,
+        Gap,
         GroupPartition,
         GroupState,
         ParkedEvent,
@@ -127,6 +128,7 @@ _DEFERRED = {
     "allsource.client.consuming.group": (
         "ConsumerGroup",
         "DiscardedEvent",
+        "Gap",
         "GroupPartition",
         "GroupState",
         "ParkedEvent",
@@ -171,6 +173,7 @@ __all__ = [
     "EventIdConflict",
     "EventNotHandled",
     "EventsDeleted",
+    "Gap",
     "GroupFailure",
     "GroupFilter",
     "GroupPartition",

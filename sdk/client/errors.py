@@ -54,9 +54,9 @@ class PartitionLost(AllsourceError):
 
 
 class EventNotHandled(Rejected):
-    """The group has passed an awaited event without handling it. The event itself is stored.
+    """The group has passed an awaited event without handling it, or a read model has stopped before it.
 
-    `details["reason"]` is `"parked"`, `"discarded"` or `"skipped"`.
+    `details["reason"]` is `"parked"`, `"discarded"`, `"skipped"` or `"gap"`.
     """
 
     code = "event_not_handled"

@@ -6,6 +6,7 @@ Modules
     group_records    reads a group's parked events, failures and retries
     stream_standing  where a group stands with one stream
     erasure_progress whether a read model has dealt with an erasure
+    gaps             finds the deleted events that a read model lacks
     listing          the states and standings of many groups, with a bound on counting their lag
     stuck            which groups need an operator
     parked_index     counts and pages parked events, without reading their links twice

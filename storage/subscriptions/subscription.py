@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from datetime import datetime
 from functools import partial
 from types import TracebackType
@@ -209,6 +209,8 @@ class Subscription:
             each.startswith(SYSTEM_PREFIX) for each in each_prefix(selection.prefix)
         )
         """Set it before opening to count every deleted position, even that of a snapshot."""
+        self.is_loss: Callable[[EventSource, Span], Awaitable[bool]] | None = None
+        """Set it before opening to decide whether a span's deleted events are reported."""
         self._losses: dict[EventSource, Losses] = {}
         self._reported: Span | None = None
         """The span for which `EventsDeleted` was raised last."""
@@ -605,7 +607,7 @@ class Subscription:
                 span.check(source, first, self._selection)
                 if first > span.newest + 1 and first > (newest := await self._feed.newest(source)) + 1:
                     raise _ahead_of_store(source, first - 1, newest)  # and not only of a lagging replica
-                if span.deleted and not await self._may_have_lost(source, first):
+                if span.deleted and not await self._may_have_lost(source, span):
                     span = span._replace(deleted=0)
             except (Unavailable, Corrupt) as error:
                 unreadable += isinstance(error, Corrupt)
@@ -622,15 +624,17 @@ class Subscription:
             failures += 1
             await asyncio.sleep(backoff_s(failures, _BACKOFF_S, _BACKOFF_MAX_S, random.random()))
 
-    async def _may_have_lost(self, source: EventSource, first: int) -> bool:
-        """Whether the deleted events of a span that starts at `first` must be reported."""
+    async def _may_have_lost(self, source: EventSource, span: Span) -> bool:
+        """Whether the deleted events of a span must be reported."""
+        if self.is_loss is not None:
+            return await self.is_loss(source, span)
         if self.counts_all_deleted or source.kind != "partition":
             return True
         if source not in self._losses:
             read = partial(self._feed.deletion_records, source.partition)
             self._losses[source] = Losses(read, self._selection.prefix)
         try:
-            return await self._losses[source].are_possible(first, self._lineages.get(source, ()))
+            return await self._losses[source].are_possible(span.first, self._lineages.get(source, ()))
         except Unavailable as error:
             if self._raises_on_deleted or isinstance(error, Overloaded):
                 raise  # the span is read again, so that an election does not stop the subscriber

@@ -20,6 +20,7 @@ attempts          retries the handler; parking keeps dead letters
 running_calls     knows where each call waits, and applies its timeout
 isolation         runs one handler call alone in the process, to find the event that crashes it
 stopping          ends a partition's work at a failure, after the earlier events
+gap_stop          stops a read model before deleted events that it needs
 removals          finds out whether an event was erased or deleted since it was read
 failures          records why a member stopped; log has its logger
 retry_reports     records the retry that a partition is in, which a successor continues

@@ -246,7 +246,10 @@ class Attempts:
         try:
             return await self._parking.next_event_of(stream)
         except EventsDeleted as error:
-            self._stopping.parked_deleted(error)
+            if self._options.waits_at_gaps:  # they stay parked until the gaps are accepted
+                await parking.keep_parked(await parking.next_of(stream))
+            else:
+                self._stopping.parked_deleted(error)
             return None
 
     async def _handle_free(self, events: list[Event], crashes: int | None = None) -> bool:

@@ -19,10 +19,12 @@ from allsource.client.consuming.store import Access
 from allsource.client.consuming.waiting import CHECK_EVERY, POLL_FIRST_S, POLL_MOST_S, is_passed_over
 from allsource.client.errors import EventNotHandled, WaitTimeout
 from allsource.storage.groups.erasure_progress import awaits_erasure
+from allsource.storage.groups.gaps import Found, at_gaps, details_of, gaps_of_group
 from allsource.storage.groups.group_records import (
     DeadLetters,
     ParkedEvent,
     StoredMark,
+    current_failures,
     newest_type,
     read_definition,
 )
@@ -55,6 +57,8 @@ class CatchUp:
         self._checked_at: dict[int, int] = {}
         """The positions at the last check of the filter."""
         self._letters: dict[int, DeadLetters] = {}
+        self._gaps: list[Found] = []
+        """The gaps that the last check of the filter has found."""
 
     async def run(self, timeout_s: float) -> None:
         """Raises `EventNotHandled`, `WaitTimeout`, and the permanent errors of the reads."""
@@ -62,11 +66,12 @@ class CatchUp:
             async with asyncio.timeout(timeout_s):
                 await persist(self._poll)
         except TimeoutError:
-            raise WaitTimeout(
-                f"group {self._group!r} has not caught up within {timeout_s:g} s:"
-                f" {_OBSTACLES[self._obstacle]}. See `allsource groups show {self._group}`",
-                reason=self._obstacle,
-            ) from None
+            late = f"group {self._group!r} has not caught up within {timeout_s:g} s"
+            if self._gaps and self._obstacle == "behind":
+                why = at_gaps(self._group, self._gaps)
+                raise WaitTimeout(f"{late}: {why}", reason="gap", **details_of(self._gaps)) from None
+            why = f"{_OBSTACLES[self._obstacle]}. See `allsource groups show {self._group}`"
+            raise WaitTimeout(f"{late}: {why}", reason=self._obstacle) from None
 
     async def _poll(self) -> None:
         self._obstacle, feed = "unavailable", self._access.feed
@@ -117,21 +122,39 @@ class CatchUp:
         if checks_filter and behind:
             # Counting a backlog is work for the node, and a mark that moves reaches the end by itself.
             idle = [each for each, at in behind.items() if self._checked_at.get(each, at) == at]
-            self._checked_at = dict(behind)
+            self._checked_at, gaps = dict(behind), list[Found]()
             wanted = (await read_definition(self._store, self._group)).filter
-            checks = [self._needs_no_member(wanted, each, behind[each], ends[each]) for each in idle]
+            checks = [self._needs_no_member(wanted, each, behind[each], ends[each], gaps) for each in idle]
             for partition, is_done in zip(idle, await asyncio.gather(*checks), strict=True):
                 if is_done:
                     del behind[partition]
+            self._gaps = sorted(gaps)
+            if gaps:
+                await self._check_stopped()
         self._reached |= {each: mark.generation for each, mark in marks.items() if each not in behind}
 
     async def _needs_no_member(
-        self, wanted: GroupFilter | None, partition: int, after: int, last: int
+        self, wanted: GroupFilter | None, partition: int, after: int, last: int, gaps: list[Found]
     ) -> bool:
-        if not await is_passed_over(self._access.count_lag, wanted, partition, after, last):
-            return False
-        partitions, rest = self._access.feed.partition_count, range(after + 1, last + 1)
-        return not await awaits_erasure(self._store, self._group, wanted, partition, partitions, rest)
+        """Adds the partition's gaps to `gaps`."""
+        place = self._store, self._group, wanted, partition, self._access.feed.partition_count
+        is_passed = await is_passed_over(self._access.count_lag, wanted, partition, after, last)
+        # After the count, which omits what is deleted by then.
+        found = await gaps_of_group(*place, rest := range(after + 1, last + 1))
+        gaps += found
+        return is_passed and not (found or await awaits_erasure(*place, rest))
+
+    async def _check_stopped(self) -> None:
+        """Raise `EventNotHandled` if a member waits at one of the gaps. Another one may skip them."""
+        share = await self._access.beat(self._group)
+        failures = await current_failures(self._store, self._group, self._access.feed.partition_count)
+        stopped = {each.partition for each in failures if not each.position} & dict(share.holders).keys()
+        if not share.paused and any(each.partition in stopped for each in self._gaps):
+            raise EventNotHandled(
+                f"group {self._group!r} has stopped: {at_gaps(self._group, self._gaps)}",
+                reason="gap",
+                **details_of(self._gaps),
+            )
 
     async def _parked(self, partition: int, end: int) -> list[ParkedEvent]:
         links = parked_stream(self._group, partition, self._access.feed.partition_count)

@@ -102,7 +102,7 @@ async def claim(  # noqa: C901
     only_new: bool = False,
     lineage: Lineage = (),
     begin_new: Callable[[], Awaitable[int]] | None = None,
-    check_behind: Callable[[int, int], Awaitable[None]] = _accept,
+    note_behind: Callable[[int, int], Awaitable[None]] = _accept,
 ) -> Claim:
     """Claim the partition. `begin` finds the position after which a new group starts. Raises `MarkRefused`
     if another member was first, and the errors of the client's calls. `prefix` selects the streams that the
@@ -117,8 +117,8 @@ async def claim(  # noqa: C901
     After a restore, a table or another mark can have a higher generation than the position. `above` is
     the generation that fenced this member last, so the second attempt succeeds. `check_new` can raise
     before a group without any position starts. With `only_new`, a group that has started raises
-    `AlreadyStarted`, and its holder is not fenced. `check_behind` gets a table's position and the mark's,
-    and can raise before the mark moves back.
+    `AlreadyStarted`, and its holder is not fenced. `note_behind` gets a table's position and the mark's,
+    before the mark moves back.
 
     A restore or a forced recovery, which the partition's `lineage` shows, forgets generations that were
     given out. The first claim after it therefore continues from the time in microseconds, which no count of
@@ -181,7 +181,7 @@ async def claim(  # noqa: C901
             await table.begin(group, partition, generation, known := await begin())
         marked, position = position, known
         if known < marked:  # only a new generation can move the mark back
-            await check_behind(known, marked)
+            await note_behind(known, marked)
             generation += 1
             parking = await take()
             await table.claim(group, partition, generation)

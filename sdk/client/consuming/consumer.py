@@ -122,6 +122,7 @@ class FilterCheck:
         self._version = -1
         """The version of the group's stream at which `_stored` was read."""
         self._action = ""
+        self._has_worked = False
         self.is_on_trial = False
         """Whether the member's filter is stored, and may still be refused for a gap."""
         self.is_superseded = False
@@ -149,6 +150,9 @@ class FilterCheck:
         action, new = decide_filter(
             stored, self._member, self._own, others, is_waiting=is_waiting, is_ordered=self._is_ordered
         )
+        if action == "superseded" and await self._gap.allows_rollback(stored, has_worked=self._has_worked):
+            action, new = "work", await self._gap.rolled_back(stored, self._member)
+        self._has_worked |= action == "work"
         if action == "order_conflict":
             raise InvalidRequest(
                 f"group {self._group!r} is ordered, and this member is not. Pass ordered=True, or stop the"
@@ -197,7 +201,7 @@ class FilterCheck:
     async def _define(self, new: Definition, share: MemberShare) -> bool:
         """Store a definition. Returns False if the group has changed since the heartbeat."""
         old = self._stored.filter
-        if new.former is not None and (missed := await self._gap.find(new.former)):
+        if new.former is not None and (missed := await self._gap.find(new)):
             if (
                 await persist(partial(read_definition, self._store, self._group), self._stop)
             ) != self._stored:
@@ -220,7 +224,7 @@ class FilterCheck:
     async def _end_trial(self, former: GroupFilter, share: MemberShare) -> None:
         """Members with the former filter may have passed over further events since the first search."""
         await self._fence()
-        missed = await self._gap.find(former)
+        missed = await self._gap.find(self._stored)
         if await self._store_definition(self._stored.after_trial(has_passed=not missed), share) and missed:
             raise self._gap.refusal(former, missed)
 
@@ -324,7 +328,7 @@ class Consumer[H: Callable[..., Any]]:
         return tuple(sorted(self._worker_tasks))
 
     async def rebuild(
-        self, clear: Callable[[Any], Any] | None = None, *, on_deleted: OnDeleted = "raise"
+        self, clear: Callable[[Any], Any] | None = None, *, on_deleted: OnDeleted | None = None
     ) -> None:
         """Empty a projection with a table, so that the group handles all events again.
 
@@ -336,8 +340,9 @@ class Consumer[H: Callable[..., Any]]:
         parked events are forgotten, and the group resumes. The call does not wait for the replay, which the
         running members do, or else the next `run`.
 
-        If it is interrupted, the group may stay paused: call it again. If events of the group's streams
-        were deleted, it raises `EventsDeleted` and changes nothing, unless `on_deleted` is `"skip"`.
+        If it is interrupted, the group may stay paused: call it again. If the read model would stop at
+        deleted events, it raises `EventsDeleted` and changes nothing. `on_deleted="skip"` accepts those
+        gaps, and no later ones. The default is the consumer's setting.
         """
         self._options = self._options.for_handler(self.handler)
         await self._shared.positions.rebuild(
@@ -422,7 +427,7 @@ class Consumer[H: Callable[..., Any]]:
         if position is None or newest <= position:
             return None
         call = self._shared.calls.describe(partition)
-        if awaited := waits_for(self):
+        if not self._shared.stopped and (awaited := waits_for(self)):
             return Backlog(position, f"the member waits for {awaited}{call}")
         return Backlog(position, self._held[0 if self._options.ordered else partition].activity + call)
 
@@ -441,7 +446,6 @@ class Consumer[H: Callable[..., Any]]:
         )
         try:
             await persist(self._check_readable, self._stop)
-            await persist(partial(self._shared.positions.check_new_group, self._access), self._stop)
             await self._store_start()
             share = await persist(lambda: self._beat(check), self._stop)
         except RetryAbandoned:
@@ -740,13 +744,11 @@ def access_of(consumer: Consumer[Any]) -> Access:
 
 
 @contextmanager
-def attended(consumer: Consumer[Any], *, skips_deleted: bool) -> Iterator[None]:
+def attended(consumer: Consumer[Any]) -> Iterator[None]:
     """Surrounds a run whose result somebody awaits: the member stops where it would wait at an event."""
     options = consumer._options
-    consumer._options = options._replace(
-        poison="stop" if options.poison == "wait" else options.poison,
-        on_deleted="skip" if skips_deleted and options.on_deleted == "raise" else options.on_deleted,
-    )
+    poison = "stop" if options.poison == "wait" else options.poison
+    consumer._options = options._replace(poison=poison, waits_at_gaps=False)
     try:
         yield
     finally:
@@ -771,8 +773,10 @@ def waits_for(consumer: Consumer[Any]) -> str:
     """What keeps a running member from its work, if anything. Any thread may ask."""
     if time.monotonic() - consumer._heard_at > SILENT_S or not consumer._has_group:
         return _store_of(consumer._access)
+    group = consumer._options.group
+    if consumer._shared.stopped:
+        return f"`allsource groups accept-gaps {group}`, because events that it needs were deleted"
     if consumer._is_superseded:
-        group = consumer._options.group
         return f"a member with its wider filter, or for `allsource groups reset-filter {group}`"
     return "" if consumer._shared.database.error is None else "its database"
 

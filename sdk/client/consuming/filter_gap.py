@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from functools import partial
+from typing import NamedTuple
 
+from allsource.client.consuming.gap_stop import since_us
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.positions import Positions
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
+from allsource.storage.groups.gaps import Gaps
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.reads.pages import TYPES_MAX, ReadPartition
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.storage.model.stream_names.group_filter import Definition, GroupFilter, RolledBack
 from allsource.storage.model.stream_names.groups import mark_of_group
 from allsource.storage.model.stream_names.prefixes import each_prefix
 from allsource.storage.subscriptions.subscription import first_of
@@ -22,41 +26,96 @@ from allsource.storage.subscriptions.subscription import first_of
 _PAGE = 100
 
 
+class Missed(NamedTuple):
+    """An event in the gap. Its version is 0 if it is deleted."""
+
+    stream: str
+    version: int
+
+
 class FilterGap:
     """The searches of one run of a member. Events before its `start` are no gap."""
 
     def __init__(self, access: Access, options: Options, positions: Positions, stop: asyncio.Event) -> None:
         self._access, self._options, self._positions, self._stop = access, options, positions, stop
-        self._searched: dict[ReadPartition, int] = {}
+        self._searched: dict[tuple[ReadPartition, int], int] = {}
         """Where each read continues, so that a second search covers only what was passed since."""
 
-    async def find(self, former: GroupFilter) -> Event | None:
-        """Any event in the gap. Raises `RetryAbandoned`, `EventsDeleted`, and the errors of reads."""
+    async def find(self, new: Definition) -> Missed | None:
+        """Any event that a definition on trial would lack. Raises `RetryAbandoned`, and the errors of
+        reads."""
         if self._options.start == "end":
             return None
-        await persist(partial(self._positions.check_widening, self._access, former), self._stop)
         for partition in range(self._access.feed.partition_count):
-            if event := await persist(partial(self._find_in, partition, former), self._stop):
-                return event
+            if missed := await persist(partial(self._find_in, partition, new), self._stop):
+                return missed
         return None
 
-    async def _find_in(self, partition: int, former: GroupFilter) -> Event | None:
-        access, options = self._access, self._options
+    async def _find_in(self, partition: int, new: Definition) -> Missed | None:
+        access, options, former = self._access, self._options, new.former
+        assert former is not None
         mark = await access.store.read_mark(partition, mark_of_group(options.group))
         last = await self._positions.resumes_after(partition, mark.position)
         first = await first_of(access.feed, EventSource("partition", partition), options.start)
-        for read in reads_of_difference(partition, options.filter, former):
-            while (at := self._searched.get(read, first)) <= last:
-                page = await access.store._read_page(read._replace(from_position=at))
+        searches = [(former, first, NUMBER_MAX)]
+        if new.rolled_back is not None and partition < len(new.rolled_back.positions):
+            until = new.rolled_back.positions[partition]
+            searches = [(new.rolled_back.filter, first, until), (former, max(first, until + 1), NUMBER_MAX)]
+        for had, low, high in searches:
+            if event := await self._only_for(options.filter, had, partition, low, min(high, last)):
+                return Missed(event.stream, event.version)
+            if options.stops_at_gaps:
+                gaps = Gaps(access.store, options.group, partition, access.feed.partition_count)
+                passed = range(low, min(high, max(last, mark.position)) + 1)
+                for gap in await gaps.find(options.filter, passed, since_us=since_us(options), former=had):
+                    return Missed(gap.removal.stream, 0)
+        return None
+
+    async def _only_for(
+        self, wider: GroupFilter, other: GroupFilter, partition: int, first: int, last: int
+    ) -> Event | None:
+        """Any event at these positions that a handler gets with the `wider` filter, and not the other."""
+        options = self._options if wider == self._options.filter else self._options._replace(names=None)
+        for read in reads_of_difference(partition, wider, other):
+            while (at := self._searched.get((read, first), first)) <= last:
+                page = await self._access.store._read_page(read._replace(from_position=at))
                 for event in options.wanted([each for each in page.events if each.position <= last]):
-                    if options.filter.matches(event) and not former.matches(event):
+                    is_given = options.table is None or not event.erased
+                    if is_given and wider.matches(event) and not other.matches(event):
                         return event
-                self._searched[read] = min(page.next_from, last + 1)
+                self._searched[read, first] = min(page.next_from, last + 1)
                 if page.next_from > page.last_position:
                     break
         return None
 
-    def refusal(self, former: GroupFilter, event: Event) -> InvalidRequest:
+    async def allows_rollback(self, stored: Definition, *, has_worked: bool) -> bool:
+        """Whether a vacant read model returns to the member's narrower filter. A member that `has_worked`
+        before the widening may only be left over from the last deployment, so it takes over only if no
+        event needs the wider filter."""
+        assert stored.filter is not None
+        if self._options.table is None:
+            return False
+        search = partial(self._only_for, stored.filter, self._options.filter)
+        for partition in range(self._access.feed.partition_count if has_worked else 0):
+            if await persist(partial(search, partition, 1, NUMBER_MAX), self._stop):
+                return False
+        return True
+
+    async def rolled_back(self, stored: Definition, member: str) -> Definition:
+        """The definition with the member's narrower filter."""
+        assert stored.filter is not None
+
+        async def position_in(partition: int) -> int:
+            mark = await self._access.store.read_mark(partition, mark_of_group(self._options.group))
+            return await self._positions.resumes_after(partition, mark.position)
+
+        partitions = range(self._access.feed.partition_count)
+        positions = [await persist(partial(position_in, each), self._stop) for each in partitions]
+        # A filter on trial has handled nothing.
+        had = None if stored.former else RolledBack(stored.filter, tuple(positions))
+        return Definition(member, self._options.filter, ordered=stored.ordered, rolled_back=had)
+
+    def refusal(self, former: GroupFilter, event: Missed) -> InvalidRequest:
         """The error for an event that `find` has returned."""
         group = self._options.group
         repair = (
@@ -64,9 +123,10 @@ class FilterGap:
             if self._options.table is None
             else "call this consumer's `rebuild`, or run `allsource rebuild`"
         )
+        which = f"version {event.version}" if event.version else "deleted events"
         return InvalidRequest(
             f"group {group!r} is past events that its filter ({former}) does not select and this"
-            f" member's ({self._options.filter}) does, such as version {event.version} of stream"
+            f" member's ({self._options.filter}) does, such as {which} of stream"
             f" {event.stream!r}. To handle them, {repair}. To continue without any that it lacks, pass"
             f' start="end", or stop the members and run `allsource groups reset-filter {group}`',
             reason="filter_gap",

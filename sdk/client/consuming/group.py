@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from itertools import chain
 from math import inf
 
 from allsource.client.consuming.bound_store import BoundStore
@@ -20,6 +21,8 @@ from allsource.client.consuming.store import Access
 from allsource.client.consuming.waiting import Appended, Wait
 from allsource.client.errors import ClientClosed
 from allsource.storage.appending.causes import current_call
+from allsource.storage.groups.gaps import Gap as Gap
+from allsource.storage.groups.gaps import Gaps
 from allsource.storage.groups.group_control import ABOVE_CLAIMS, GroupControl
 from allsource.storage.groups.group_control import GroupPartition as GroupPartition
 from allsource.storage.groups.group_control import GroupState as GroupState
@@ -29,7 +32,7 @@ from allsource.storage.groups.group_records import ParkedEvent as ParkedEvent
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.groups.pause_wait import PauseWait, unconfirmed_warning
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.arguments import describe_value, seconds
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value, seconds
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     HistoryChanged,
@@ -39,7 +42,9 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.group_filter import EVERYTHING
 from allsource.storage.model.stream_names.groups import (
     DELETED,
     READS_NOTICES,
@@ -50,6 +55,7 @@ from allsource.storage.model.stream_names.groups import (
     skip_mark,
     table_mark,
 )
+from allsource.storage.model.stream_names.prefixes import prefix_for
 from allsource.storage.subscriptions.subscription import Start, check_start, first_of
 
 
@@ -111,14 +117,54 @@ class ConsumerGroup(GroupControl):
 
     async def caught_up(self, *, timeout_s: float = 60.0) -> None:
         """Return when the group has handled every event that was stored before this call. With a table,
-        their effects are committed by then. Events that are deleted, skipped, discarded or outside the
-        filter need no handling.
+        their effects are committed by then. Events that are skipped, discarded or outside the filter need
+        no handling. Neither do deleted ones, except in a read model's `gaps`.
 
         It waits through outages, resets and replays, and while the group is paused or does not exist yet.
-        Raises `EventNotHandled` if the group has got there but some of the events are parked, and
-        `WaitTimeout` after `timeout_s`.
+        Raises `EventNotHandled` if the group has got there but some of the events are parked, or if a
+        member has stopped at a gap, and `WaitTimeout` after `timeout_s`.
         """
         await CatchUp(self._access, self.name).run(seconds("timeout_s", timeout_s, 86_400))
+
+    async def gaps(self) -> list[Gap]:
+        """Return the deleted events that a read model selects and has not handled, by partition and stream.
+        It stops before them. A parked event that was deleted counts too, and stays parked. It needs the
+        role `read` on the group's streams."""
+        return list(chain(*await asyncio.gather(*[self._gaps_in(each) for each in self._partitions])))
+
+    async def accept_gaps(self) -> list[Gap]:
+        """Let a read model continue without the events of its present `gaps`, and return those. A later
+        deletion stops it again."""
+        accepted = [self._gaps_in(each, accepts=True) for each in self._partitions]
+        return list(chain(*await asyncio.gather(*accepted)))
+
+    async def _gaps_in(self, partition: int, *, accepts: bool = False) -> list[Gap]:
+        store, writer = self._access.store, await self._writer(partition)
+        if not (await store.read_mark(partition, table_mark(self.name))).position:
+            return []
+        wanted = (await read_definition(store, self.name)).filter or EVERYTHING
+        position = (await store.read_mark(partition, mark_of_group(self.name))).position
+        gaps = Gaps(store, self.name, partition, len(self._partitions))
+        found = await gaps.find(wanted, range(position + 1, NUMBER_MAX))
+        letters = await self._dead_letters(partition)
+        firsts = [letters.of_stream(stream)[0] for stream in letters.by_stream]
+        lost = [
+            Gap(partition, each.stream, (each.type,)) for each in firsts if await self._is_deleted(each)
+        ]
+        if accepts and found:
+            newest = max(taken.record for each in found for taken in each.taken)
+            await self._retry(partial(gaps.set_baseline, writer, accepted=newest))
+        if accepts and lost and position:  # it drops the parked events that are deleted
+            await self.skip(partition, position)
+        return [each.gap for each in found] + lost
+
+    async def _is_deleted(self, parked: ParkedEvent) -> bool:
+        if parked.stream.startswith(DELETIONS):  # a notice
+            return False
+        page = await self._access.store.read_partition(
+            parked.partition, from_position=parked.position, limit=1, prefix=prefix_for(parked.stream)
+        )
+        return all(event.position != parked.position for event in page.events)
 
     async def reset(
         self, start: Start = "beginning", partition: int | None = None, *, only_back: bool = False

@@ -1,4 +1,4 @@
-"""Keeps notices from a handler that has not asked for them, in a group that reads them for its table."""
+"""Keeps from a read model's handler the erased events, and the notices that it has not asked for."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ def routing_notices(handler: Handler, options: Options) -> Handler:
 
     def route(given: Event | list[Event], second: object) -> Awaitable[object]:
         events = given if isinstance(given, list) else [given]
-        notice = next(map(Notice.of, filter(is_record, events)), None)
-        if notice is None:
-            return _nothing() if callable(on_erased) and events[0].erased else handler(given, second)
+        notice = next(map(Notice.of, filter(is_record, events)), None) if options.routes_notices else None
+        if notice is None:  # only a replay brings an erased event, and it has a single event
+            return _nothing() if events[0].erased else handler(given, second)
         if on_erased is None:
             raise Park(UNHANDLED_ERASURE)
         # Only a replay brings a notice that needs no call, and it has a single event.
         is_wanted = notice.operation == "erase"
         return on_erased(notice, second) if callable(on_erased) and is_wanted else _nothing()
 
-    return route if options.routes_notices else handler
+    return handler if options.table is None else route
 
 
 async def _nothing() -> None:

@@ -156,11 +156,22 @@ class Options(NamedTuple):
     """Whether the member opens the transactions, and passes the handler one event and a connection."""
     handler_timeout_s: float | None = None
     clear: Callable[[Any], Any] | None = None
-    needs_whole_history: bool = False
-    """Whether a table refuses to start before events that its streams have lost."""
+    waits_at_gaps: bool = False
+    """With `on_deleted="raise"`: whether a read model's partition waits there, so that `run` continues."""
     on_erased: OnErased | None = None
     routes_notices: bool = False
     """Whether the selection has notices that the handler has not asked for."""
+
+    def with_on_deleted(self, given: OnDeleted | None) -> Options:
+        """The options with a caller's `on_deleted`. The default depends on whether there is a table."""
+        if given is None and self.table is not None:
+            return self._replace(on_deleted="raise", waits_at_gaps=True)
+        return self._replace(on_deleted="skip" if given is None else given)
+
+    @property
+    def stops_at_gaps(self) -> bool:
+        """Whether it is a read model that does not pass the deleted events that it needs."""
+        return self.table is not None and self.on_deleted == "raise"
 
     def with_notices(self) -> Options:
         """The options with which a group with a table learns of erasures. Its stored filter stays as it

@@ -153,7 +153,7 @@ class OrderedWorker:
                 try:
                     await self._follow()
                 except EventsDeleted as error:
-                    self._partitions[error.details["partition"]].stopping.reached_deleted(error)
+                    await self._partitions[error.details["partition"]].stop_at(error)
                 except RetryAbandoned:
                     pass
                 self._release.begin(Reason.DELIVERY_ENDED)
@@ -195,6 +195,8 @@ class OrderedWorker:
             self._access.feed, selection, after=after, on_deleted=options.on_deleted
         )
         events.held_bytes_max = options.prefetch_bytes
+        if options.stops_at_gaps:
+            events.is_loss = lambda source, span: partitions[source.partition].gap_stop.has_gap(span)
         events.on_waiting = lambda late: self._report_waiting(events.trouble)
         async with events:
             while (delivery := await unless_given_up(events.next_delivery(), self._given_up)) is not None:
@@ -213,8 +215,6 @@ class OrderedWorker:
         if delivery.deleted:
             count = pluralize(delivery.deleted, "deleted event")
             LOG.get().warning("group %s: passing over %s", self._options.group, count)
-            for number in delivery.ends:
-                await self._partitions[number].note_deleted()
         wanted = await admitted(self._options, delivery.events, self._partitions.__getitem__)
         at = 0
         while at < len(wanted):

@@ -8,7 +8,7 @@ The work ends in one of three ways. *Released*: the events in progress finish, t
 member may claim the partition. *Lost*: the mark rejects a move because another member has claimed it, and
 the events in progress are cancelled. *Failed*: the handler used up its attempts and the group has
 `poison="stop"`, or the group has `on_deleted="raise"` and reached deleted events, so the partition is
-released and the failure is raised.
+released and the failure is raised. By default, a read model waits at such events instead (`gap_stop`).
 
 A forced recovery of the partition also ends the claim as lost: what this member has handled may no longer
 exist, so the node rejects its writes (`bound_store`). The next claim starts from the mark that the recovery
@@ -39,6 +39,7 @@ from allsource.client.consuming.claim import (
     crashes_at,
 )
 from allsource.client.consuming.failures import record_failure
+from allsource.client.consuming.gap_stop import GapStop
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.lost_start import lost_start
 from allsource.client.consuming.options import Handle, Options
@@ -163,6 +164,7 @@ class PartitionWorker:
         self._options = options
         self.source = EventSource("partition", partition)
         self._links = parked_stream(options.group, partition, access.feed.partition_count)
+        self.gap_stop = GapStop(access, options, partition, shared.stopped)
         self._release = release or Release(options.group)
         self._is_doubtful = False
         self.progress = HandledPositions(0)
@@ -213,6 +215,8 @@ class PartitionWorker:
         """What it is doing, for the log of a partition without progress."""
         if not hasattr(self, "attempts"):
             return "the claim is not complete"
+        if self.source.partition in self._shared.stopped:
+            return "events that the read model needs were deleted, and `allsource groups show` names them"
         if self._reports.is_retrying:
             return "a call is being retried, and `allsource groups show` has its error"
         return (
@@ -331,9 +335,8 @@ class PartitionWorker:
             on_deleted=options.on_deleted,
         )
         await persist(self.parking.load, self._given_up)
-        if self._access.can_move:
-            prepare = partial(self._position.prepare_for_move, self._store, self._claim)
-            await persist(prepare, self._given_up)
+        prepare = partial(self._position.prepare_marks, self._store, self._claim)
+        await persist(lambda: prepare(can_move=self._access.can_move), self._given_up)
         await self._position.open(self._claim, self.parking)
         await self.parking.end_interrupted_replays()
         if self._claim.skipped:
@@ -427,7 +430,7 @@ class PartitionWorker:
             await persist(partial(position.convert, self._store, partition), self._given_up)
 
         async def begin() -> int:
-            await position.check_start(self._access, partition)
+            await position.note_start(self._store, partition, self._feed.partition_count)
             return await first_of(self._feed, self.source, options.start) - 1
 
         async def begin_new() -> int:
@@ -442,8 +445,8 @@ class PartitionWorker:
 
         prefix = options.selection.prefix
         take = partial(claim, self._store, options.group, partition, position.table, begin_again, prefix)
-        behind = partial(position.check_behind, self._access, self.source)
-        take = partial(take, lineage=self.lineage, begin_new=begin_new, check_behind=behind)
+        behind = partial(position.note_behind, self._store, partition, self._feed.partition_count)
+        take = partial(take, lineage=self.lineage, begin_new=begin_new, note_behind=behind)
         try:
             claimed = await persist(
                 lambda: take(above=self.fenced_by, check_new=self._check_new, only_new=only_new),
@@ -513,7 +516,20 @@ class PartitionWorker:
         while self._tasks:
             await asyncio.wait(self._tasks)
         if deleted is not None and self.progress.is_idle:
-            self.stopping.reached_deleted(deleted)
+            await self.stop_at(deleted)
+
+    async def stop_at(self, deleted: EventsDeleted) -> None:
+        """Fail or wait at deleted events. The caller has handled all earlier ones, and ends the work."""
+        if self._options.table is None:
+            self.stopping.reached_deleted(self.stopping.explained(deleted))
+            return
+        handled, given_up = self.progress.position, self._given_up
+        with suppress(RetryAbandoned):
+            error = await self.gap_stop.explained(deleted, handled, given_up)
+            if error is not None and self._options.waits_at_gaps:
+                await self.gap_stop.wait(error, handled, self._reports, given_up)
+            elif error is not None:
+                self.stopping.reached_deleted(error)
 
     async def _handle_passed_notices(self) -> None:
         """Handle the erasures before the claim's position, if the last claim may have ignored them. Its
@@ -542,6 +558,8 @@ class PartitionWorker:
             on_deleted=self._options.on_deleted,
         )
         events.held_bytes_max = self._stage_bytes
+        if self._options.stops_at_gaps:
+            events.is_loss = lambda _, span: self.gap_stop.has_gap(span)
         expect_founding(events, self.lineage)
         async with events, aclosing(self._spans_until_release(events)) as spans:
             async for span in spans:
@@ -554,7 +572,6 @@ class PartitionWorker:
                         pluralize(span.deleted, "deleted event"),
                         *(span.first, span.next - 1, source),
                     )
-                    await self.note_deleted()
                 wanted = await admitted(self._options, span.events, lambda _: self)
                 is_concurrent = self._options.concurrency > 1
                 if not await (
@@ -571,10 +588,6 @@ class PartitionWorker:
     async def admits(self, event: Event) -> bool:
         """See `ClaimPosition.admits`."""
         return await self._position.admits(event, self._store)
-
-    async def note_deleted(self) -> None:
-        """See `ClaimPosition.note_deleted`."""
-        await self._position.note_deleted()
 
     async def _spans_until_release(self, events: Subscription) -> AsyncGenerator[Span]:
         """One task ends the wait for all spans. `unless_given_up` would start two for each."""
@@ -812,7 +825,7 @@ async def admitted(
 ) -> list[Event]:
     """Those of the events just read that go on to the handler. `worker_of` takes a partition."""
     wanted = options.wanted(events)
-    if not options.routes_notices:
+    if options.table is None:
         return wanted
     return [
         event

@@ -22,9 +22,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
-from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.model.stream_names.group_filter import GroupFilter
-from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
+from allsource.storage.subscriptions.subscription import OnDeleted
 
 
 class EventCalls(NamedTuple):
@@ -65,12 +63,6 @@ class Positions:
         """The position after which a claim would resume, if the group's mark is at `mark`."""
         return mark
 
-    async def check_widening(self, access: Access, former: GroupFilter) -> None:
-        """Raise `EventsDeleted` if the group needs deleted events of streams that `former` lacks."""
-
-    async def check_new_group(self, access: Access) -> None:
-        """Before the member joins, raise `EventsDeleted` if the group is new and needs deleted events."""
-
     async def check_others(self, store: ConsumerStore, holders: Sequence[tuple[int, str]]) -> None:
         """Raise `HandlerFailed` if the holder of one of these partitions keeps its positions elsewhere."""
 
@@ -82,11 +74,10 @@ class Positions:
         access: Access,
         options: Options,
         clear: Callable[[Any], Any] | None,
-        on_deleted: OnDeleted,
+        on_deleted: OnDeleted | None,
         release_s: float,
     ) -> None:
         """See `Consumer.rebuild`. Members get `release_s` to finish their events in progress."""
-        check_on_deleted(on_deleted)
         raise cannot_rebuild(options.group)
 
 
@@ -107,11 +98,13 @@ class ClaimPosition:
     async def report_missing(self, partition: int, handled: int) -> None:
         """Raise unless a group at `handled` may start again, now that `table` lacks its position."""
 
-    async def check_start(self, access: Access, partition: int) -> None:
-        """As `Positions.check_new_group`, before the start of a partition is stored."""
+    async def note_start(self, store: ConsumerStore, partition: int, partitions: int) -> None:
+        """Note that the group starts in a partition, before that is stored."""
 
-    async def check_behind(self, access: Access, source: EventSource, known: int, marked: int) -> None:
-        """Raise `EventsDeleted` if the table has gone back to `known`, and needs deleted events again."""
+    async def note_behind(
+        self, store: ConsumerStore, partition: int, partitions: int, known: int, marked: int
+    ) -> None:
+        """Note that the table is at `known`, before the group's mark moves back to there."""
 
     async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
         """Refuse a position that would skip events. `newest` reads the partition's last position."""
@@ -119,8 +112,8 @@ class ClaimPosition:
     async def check_suspect(self, claim: Claim, partitions: int) -> None:
         """Refuse to repeat the call during which a member has crashed, if that could double its effect."""
 
-    async def prepare_for_move(self, store: ConsumerStore, claim: Claim) -> None:
-        """Begin to record what `convert` will need, in a store that can move."""
+    async def prepare_marks(self, store: ConsumerStore, claim: Claim, *, can_move: bool) -> None:
+        """Read what `marks_beside` needs. A store that `can_move` also records what `convert` will need."""
 
     async def open(self, claim: Claim, parking: Parking) -> None:
         """Take over the loaded list of parked events. Call it once, before any event is handled."""
@@ -138,9 +131,6 @@ class ClaimPosition:
     async def admits(self, event: Event, store: ConsumerStore) -> bool:
         """Whether an erased event or a notice that the claim has just read goes on to the handler."""
         return True
-
-    async def note_deleted(self) -> None:
-        """Note that the claim has passed over deleted events."""
 
     # -- a call of the handler
 

@@ -208,6 +208,8 @@ class SharedState:
         self.uncounted = UncountedFailures()
         self.is_paused = False
         """Whether the coordinator's latest response says so."""
+        self.stopped: set[int] = set()
+        """The partitions that wait at a gap."""
         self.histories: dict[int, int] = {}
         """By partition, the history in which the member first met it."""
         self.starts: dict[int, int] = {}

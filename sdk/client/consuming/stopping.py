@@ -36,11 +36,11 @@ class Stopping:
         self._fail_after(event.position - 1 if self._options.concurrency > 1 else 0, failure)
 
     def parked_deleted(self, deleted: EventsDeleted) -> None:
-        self._fail_after(deleted.details["last"], self._explained(deleted))
+        self._fail_after(deleted.details["last"], self.explained(deleted))
 
     def reached_deleted(self, deleted: EventsDeleted) -> None:
         """The caller has handled all earlier events, and ends the work."""
-        self.failure = self.failure or self._explained(deleted)
+        self.failure = self.failure or deleted
 
     def check(self) -> None:
         """Call this when the handled position has advanced."""
@@ -61,7 +61,8 @@ class Stopping:
             self._pending = position, failure
         self.check()
 
-    def _explained(self, deleted: EventsDeleted) -> EventsDeleted:
+    def explained(self, deleted: EventsDeleted) -> EventsDeleted:
+        """The error with the advice to skip."""
         partition, count, last = (deleted.details[key] for key in ("partition", "count", "last"))
         return EventsDeleted(
             f"group {self._options.group!r}: {pluralize(count, 'event was', 'events were')} deleted in"

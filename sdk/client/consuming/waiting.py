@@ -14,6 +14,7 @@ from typing import NamedTuple, Protocol
 
 from allsource.client.errors import EventNotHandled, WaitTimeout
 from allsource.storage.groups.erasure_progress import awaits_erasure
+from allsource.storage.groups.gaps import Found, at_gaps, details_of, gaps_of_group
 from allsource.storage.groups.group_control import CountLag
 from allsource.storage.groups.group_records import (
     DeadLetters,
@@ -73,6 +74,8 @@ class Wait:
         self._links = parked_stream(group, append.partition, partitions)
         self._partitions = partitions
         self._position: int | None = None
+        self._gaps: list[Found] = []
+        """The gaps that were last found before the end of the append."""
 
     async def run(
         self,
@@ -92,6 +95,14 @@ class Wait:
     def timed_out(self, timeout_s: float) -> WaitTimeout:
         """The error that says how far the group has got."""
         append = self._append
+        if self._gaps:
+            return WaitTimeout(
+                f"group {self._group!r} has not handled the append within {timeout_s:g} s:"
+                f" {at_gaps(self._group, self._gaps)}",
+                reason="gap",
+                position=append.last_position,
+                **details_of(self._gaps),
+            )
         at = "could not be read" if self._position is None else f"is {self._position}"
         return WaitTimeout(
             f"group {self._group!r} has not handled position {append.last_position} of partition"
@@ -108,7 +119,7 @@ class Wait:
             mark = await self._read_position()
             is_past = mark.position >= append.last_position
             if is_past or polls % CHECK_EVERY == 0:
-                is_done = is_past or await self._is_passed_over(mark.position)
+                is_done = is_past or await self._is_passed_over(mark.position, is_late=polls > 0)
                 await self._check_dead_letters()
                 if is_done:
                     await self._check_skip()
@@ -124,15 +135,17 @@ class Wait:
         self._position = mark.position
         return mark
 
-    async def _is_passed_over(self, position: int) -> bool:
+    async def _is_passed_over(self, position: int, *, is_late: bool) -> bool:
+        """A wait that `is_late` also looks for gaps before the append, for its error."""
         append, wanted = self._append, (await read_definition(self._store, self._group)).filter
         after = max(position, append.first_position - 1)
         partition, last = append.partition, append.last_position
-        return await is_passed_over(self._count_lag, wanted, partition, after, last) and not (
-            await awaits_erasure(
-                self._store, self._group, wanted, partition, self._partitions, range(after + 1, last + 1)
-            )
-        )
+        place = self._store, self._group, wanted, partition, self._partitions
+        own = range(after + 1, last + 1)
+        is_passed = await is_passed_over(self._count_lag, wanted, partition, after, last)
+        if is_passed or is_late:
+            self._gaps = await gaps_of_group(*place, own if is_passed else range(position + 1, last + 1))
+        return is_passed and not (self._gaps or await awaits_erasure(*place, own))
 
     async def _check_dead_letters(self) -> None:
         append, links, letters = self._append, list[Event](), DeadLetters()

@@ -2,8 +2,8 @@
 
 A notice concerns the group if an erased event passes its filter. An `on_erased` function gets all of those.
 Without one, the notice is parked, unless the table has never had the data of those events. That is known of
-an event that is before the group's start, or that was erased already when the group read it. In doubt, as
-for a deleted event, whose type is unknown, the notice is parked.
+an event that is before the group's start, or that was erased already when the group read it. So it is of
+one that was deleted before the group was created. In doubt, the notice is parked.
 
 The evidence is in rows of the table, so that a restore of the table takes it back, and a rebuild voids it:
 
@@ -29,10 +29,12 @@ from allsource.client.consuming.store import ConsumerStore
 from allsource.client.read_models.retrying_table import RetryingTable
 from allsource.client.read_models.tables import VOID
 from allsource.storage.model.deletion.deletions import merged, record_of
+from allsource.storage.model.deletion.taken import Taken
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.events import Event
+from allsource.storage.model.reads.gaps import Removal
 from allsource.storage.model.reads.notices import is_record
-from allsource.storage.model.stream_names.groups import is_bookkeeping
+from allsource.storage.model.stream_names.groups import baseline_mark, is_bookkeeping
 from allsource.storage.model.stream_names.snapshots import SNAPSHOT
 
 SEEN_MAX = 10_000
@@ -77,20 +79,30 @@ class Erasures:
         """The positions of the events that were erased when this claim read them."""
 
     async def admits(self, event: Event, store: ConsumerStore, given_up: asyncio.Event) -> bool:
-        """Whether an erased event or a notice goes on to the handler. Call it in the partition's order."""
+        """Whether a notice goes on to the handler. An erased event never does. Call it in the partition's
+        order."""
         if not is_record(event):
             self._seen.append(event.position)
-            await self.note_removed()
+            if self._options.routes_notices and self._options.on_erased is None:
+                await self._stored_horizon()  # a successor may get the notice
+            return False
+        if not self._options.routes_notices:
             return True
         erased = await persist(partial(self._erased_by, event, store), given_up)
         if not any(erased):
             return False
-        return self._options.on_erased is not None or await self._must_park(event, erased)
+        if self._options.on_erased is not None:
+            return True
+        if erased.deleted:
+            read = partial(store.read_mark, event.partition, baseline_mark(self._options.group, "created"))
+            created = (await persist(read, given_up)).position
+            if all(each.record <= created for each in self._taken(event)):
+                erased = erased._replace(deleted=[])
+        return any(erased) and await self._must_park(event, erased)
 
-    async def note_removed(self) -> None:
-        """Note that the claim has read an erased or deleted event, whose notice a successor may get."""
-        if self._options.on_erased is None:
-            await self._stored_horizon()
+    def _taken(self, notice: Event) -> list[Taken]:
+        """The deleted events of the notice's stream that the filter selects."""
+        return Removal.of(notice).selected_by(self._options.filter)
 
     async def _stored_horizon(self) -> Horizon:
         """The claim's horizon replaces one that the group is past. Half of that change is still true."""
@@ -120,7 +132,8 @@ class Erasures:
         )
         start = max(0, await self._get(start_row(self._options.group)))
         read_before = range(start + 1, last + 1)
-        if erased.deleted and read_before:
+        taken = self._taken(notice) if erased.deleted else []
+        if any(max(each.first, start + 1) <= min(each.last, last) for each in taken):
             return True
         return any(position in read_before for position in set(erased.positions).difference(self._seen))
 
@@ -129,7 +142,7 @@ class Erasures:
         command, state = record_of(notice.data, notice.metadata)
         stream, options, found = command.stream, self._options, _Erased([], [])
         selection = options.selection
-        for kind in (SNAPSHOT, f":{SNAPSHOT}"):  # the name decides, because a deleted event has no type
+        for kind in (SNAPSHOT, f":{SNAPSHOT}"):  # the name decides, because the type may be unknown
             if is_bookkeeping(stream, kind, selection.types, selection.prefix):
                 return found
         named = command.versions or [(1, state.first_version - 1)]
@@ -142,7 +155,7 @@ class Erasures:
                 selected = filter(selection.matches, options.wanted(events))
                 found.positions.extend(event.position for event in selected)
                 version = events[-1].version + 1 if events else first
-        return found
+        return found if self._taken(notice) else found._replace(deleted=[])
 
     async def _get(self, name: str) -> int:
         if not self._table.has_own_rows:

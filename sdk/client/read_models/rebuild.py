@@ -11,29 +11,32 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from datetime import datetime
+from functools import partial
+from itertools import chain
 from typing import Any, TypeGuard
 
+from msgspec.structs import replace
+
+from allsource.client.consuming.gap_stop import since_us
 from allsource.client.consuming.group import ConsumerGroup
-from allsource.client.consuming.options import Options, ParkingTable, start_row
+from allsource.client.consuming.options import Options, start_row
 from allsource.client.consuming.positions import cannot_rebuild
 from allsource.client.consuming.results import as_async, check_has_run, finish, may_be_async
 from allsource.client.consuming.store import Access
-from allsource.client.errors import PartitionLost
 from allsource.client.read_models.blocking_tables import OwnTable
 from allsource.client.read_models.declared_clear import DeclaredClear
 from allsource.client.read_models.tables import RebuildableTable, SqlTable, rows_of, standard_rows
+from allsource.storage.groups.gaps import Found, Gaps, details_of, named
 from allsource.storage.groups.group_control import ABOVE_CLAIMS
 from allsource.storage.groups.group_records import read_definition
-from allsource.storage.model.arguments import describe_value, is_async
-from allsource.storage.model.errors import EventsDeleted, InvalidRequest, NotFound
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
+from allsource.storage.model.errors import EventsDeleted, InvalidRequest
 from allsource.storage.model.history import current_history
-from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
-from allsource.storage.model.reads.notices import Notice, loss_in
+from allsource.storage.model.reads.gaps import Baseline
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import mark_of_group
-from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted, first_of
 
 _POLL_S = 0.05
@@ -44,15 +47,15 @@ async def rebuild(
     access: Access,
     options: Options,
     clear: Callable[[Any], Any] | None,
-    on_deleted: OnDeleted,
+    on_deleted: OnDeleted | None,
     release_s: float,
 ) -> None:
     """See `Consumer.rebuild`. Members get `release_s` to finish their events in progress."""
-    check_on_deleted(on_deleted)
+    check_on_deleted(on_deleted := options.on_deleted if on_deleted is None else on_deleted)
     name, (table, clear) = options.group, table_and_clear(options, clear)
     partitions = range(access.feed.partition_count)
     if on_deleted == "raise":
-        await check_nothing_deleted(access, options)
+        await check_no_gaps(access, options, 'pass on_deleted="skip"')
     group, share = ConsumerGroup(access, name), await access.beat(name)
     stored = await read_definition(access.store, name)
     if share.holders and not stored.admits(options.filter, is_ordered=options.ordered):
@@ -83,6 +86,8 @@ async def rebuild(
             await table.begin(name, partition, generation, first - 1)
             if isinstance(table, SqlTable) and standard_rows(table, "put_row"):
                 await table.put_row(name, partition, generation, start_row(name), first - 1)
+    begin = partial(Gaps.begin, writer=access.store, accepts=on_deleted == "skip")
+    await asyncio.gather(*[group._retry(partial(begin, gaps)) for gaps in _gaps_of(access, options)])
     await group._forget(above=generation, has_table=True)
     stored = await read_definition(access.store, name)
     if not stored.admits(options.filter, is_ordered=options.ordered):
@@ -90,20 +95,9 @@ async def rebuild(
     elif stored.filter is not None and not stored.filter.covers(options.filter):
         # Otherwise old members and waits would pass over the events that only the new filter selects.
         await group._define(stored.widened_to("", options.filter))
+    elif stored.rolled_back is not None:
+        await group._define(replace(stored, rolled_back=None))
     await group.resume()
-
-
-async def store_progress(access: Access, options: Options) -> None:
-    """After a member has stopped, move the table past the events for which it did not call `advance`.
-    Otherwise a member with `on_deleted="raise"` would meet deleted ones again."""
-    name, table = options.group, options.table
-    if not isinstance(table, ParkingTable):
-        return
-    for partition in range(access.feed.partition_count):
-        mark = await access.store.read_mark(partition, mark_of_group(name))
-        if await table.position(name, partition) < mark.position:
-            with suppress(PartitionLost):
-                await table.begin(name, partition, mark.generation, mark.position)
 
 
 def table_and_clear(options: Options, clear: object) -> tuple[RebuildableTable, Callable[[Any], Any]]:
@@ -145,47 +139,38 @@ def _can_rebuild(table: object) -> TypeGuard[RebuildableTable]:
     return hasattr(table, "rebuild") and hasattr(table, "generation")
 
 
-async def check_nothing_deleted(access: Access, options: Options) -> None:
-    """Raise `EventsDeleted` if one of the group's streams has lost events."""
-    advice = 'pass on_deleted="skip"'
-    if options.on_deleted == "raise":
-        advice += " to `rebuild` and to the consumer, which would otherwise stop at the deleted events"
-    for partition in range(access.feed.partition_count):
-        if lost := await first_loss(access, options, partition):
-            raise EventsDeleted(
-                f"group {options.group!r}: events of stream {lost.stream!r} were deleted, so a rebuild may"
-                f" lack their effects. Nothing was changed. To rebuild from the remaining events, {advice}",
-                stream=lost.stream,
-                partition=partition,
-                count=lost.first_version - 1,
-            )
+def _gaps_of(access: Access, options: Options) -> list[Gaps]:
+    count = access.feed.partition_count
+    return [Gaps(access.store, options.group, partition, count) for partition in range(count)]
 
 
-async def first_loss(access: Access, options: Options, partition: int, known: Prefix = ()) -> Notice | None:
-    """The notice of any of the group's streams in the partition that may have lost events from the group's
-    `start` on, and does not begin with `known`."""
-    name = deletions_stream(partition, access.feed.partition_count)
-    records = access.store.stream(name, backward=True)  # the role `read` allows only this direction
-    with suppress(NotFound):
-        async with aclosing(records):
-            async for record in records:
-                if isinstance(options.start, datetime) and record.timestamp < options.start:
-                    break
-                notice = loss_in(record, options.selection.prefix)  # deleted events have no known types
-                if notice and not any(map(notice.stream.startswith, (SYSTEM_PREFIX, known))):
-                    return notice if await _has_gap(access, options, partition) else None
-    return None
+async def check_no_gaps(access: Access, options: Options, way_out: str) -> None:
+    """Raise `EventsDeleted` if the read model would stop after a rebuild."""
+
+    async def gaps_in(gaps: Gaps) -> list[Found]:
+        source = EventSource("partition", gaps.partition)
+        first = await first_of(access.feed, source, options.start) if since_us(options) else 1
+        positions, baseline = range(first, NUMBER_MAX), Baseline(created=NUMBER_MAX)
+        found = await gaps.find(options.filter, positions, since_us=since_us(options), baseline=baseline)
+        return found if found and await _has_deleted(access, options, source, first) else []
+
+    by_partition = await asyncio.gather(*map(gaps_in, _gaps_of(access, options)))
+    if found := list(chain(*by_partition)):
+        raise EventsDeleted(
+            f"group {options.group!r}: events that it selects were deleted from {named(found)}, so a"
+            " rebuild would lack their effects. Nothing was changed. To rebuild from the remaining events,"
+            f" {way_out}",
+            count=found[0].removal.events,
+            **details_of(found),
+        )
 
 
-async def _has_gap(access: Access, options: Options, partition: int) -> bool:
-    """False if the partition's deleted events all precede a time in `start`, as under retention."""
-    if not isinstance(options.start, datetime):
+async def _has_deleted(access: Access, options: Options, source: EventSource, first: int) -> bool:
+    """A record without types does not say whether its events precede the position `first`."""
+    if first == 1:
         return True
-    feed, source = access.feed, EventSource("partition", partition)
-    history, first = (
-        current_history(await feed.lineage(source)),
-        await first_of(feed, source, options.start),
-    )
+    feed = access.feed
+    history = current_history(await feed.lineage(source))
     while True:
         span = await feed.follow(source, first, options.selection, _PAGE, waits=False, history=history)
         if span.deleted or span.reaches_the_end:

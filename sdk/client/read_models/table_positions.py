@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import partial
-from typing import Any, cast
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from allsource.client.consuming.claim import Claim
-from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Context, Handle, Options, ParkingTable, Table
 from allsource.client.consuming.outages import Database, ProbedConnections
 from allsource.client.consuming.parking import Parking
@@ -18,38 +16,30 @@ from allsource.client.consuming.positions import ClaimPosition, EventCalls, Posi
 from allsource.client.consuming.release import Release
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.store import Access, ConsumerStore
-from allsource.client.errors import PartitionLost
 from allsource.client.read_models.advance_check import AdvanceCheck
 from allsource.client.read_models.erasures import Erasures, Horizon
 from allsource.client.read_models.held_positions import HeldPositions
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.other_members import OtherMembers
-from allsource.client.read_models.rebuild import first_loss, rebuild
+from allsource.client.read_models.rebuild import rebuild
 from allsource.client.read_models.retrying_table import RetryingTable, empty_table
 from allsource.client.read_models.shared_claims import SharedClaims
 from allsource.client.read_models.shared_transactions import SharedTransactions
 from allsource.client.read_models.table_parking import TableParking
 from allsource.client.read_models.tables import (
-    RebuildableTable,
     SqlTable,
     ahead_of_store,
     rows_of,
     standard_rows,
 )
-from allsource.storage.groups.group_records import read_definition
+from allsource.storage.groups.gaps import Gaps
 from allsource.storage.groups.origin import read_origin
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import EventsDeleted, HistoryChanged, MarkRefused
+from allsource.storage.model.errors import MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
-from allsource.storage.model.reads.notices import is_record
-from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import committed_mark, own_table_mark
-from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.subscriptions.subscription import OnDeleted
-
-_PAGE = 1000
 
 
 def positions_of(options: Options, probed: ProbedConnections | None = None) -> Positions:
@@ -120,40 +110,6 @@ class TablePositions(Positions):
                 return max(position, mark) if self.options.ordered else position
         return mark
 
-    async def check_new_group(self, access: Access) -> None:
-        group = self.options.group
-        if not self.options.needs_whole_history or (await read_definition(access.store, group)).filter:
-            return
-        if await ConsumerGroup(access, group).has_table():  # its filter was reset, or it was rebuilt
-            return
-        try:
-            for partition in range(access.feed.partition_count):
-                await self.check_history(access, partition)
-        except EventsDeleted:
-            with suppress(Exception):  # the table lacks the method, or its database is unavailable
-                if await cast(RebuildableTable, self._table).generation(group):
-                    return  # it is older than the store's record of the group, so its claims decide
-            raise
-
-    async def check_widening(self, access: Access, former: GroupFilter) -> None:
-        if known := former.prefixes or former.prefix:
-            for partition in range(access.feed.partition_count):
-                await self.check_history(access, partition, known)
-
-    async def check_history(self, access: Access, partition: int, known: Prefix = ()) -> None:
-        """Raise `EventsDeleted` if the group needs events that the partition has lost, apart from those of
-        the streams that begin with `known`."""
-        options = self.options
-        if options.needs_whole_history and (lost := await first_loss(access, options, partition, known)):
-            raise EventsDeleted(
-                f"group {options.group!r}: events of stream {lost.stream!r} were deleted, so the read model"
-                " may lack their effects. Leave the stream out with `prefix`, or accept that with"
-                ' on_deleted="skip"',
-                stream=lost.stream,
-                partition=partition,
-                count=lost.first_version - 1,
-            )
-
     async def check_others(self, store: ConsumerStore, holders: Sequence[tuple[int, str]]) -> None:
         if self._others is not None:
             await self._others.check(store, holders)
@@ -166,7 +122,7 @@ class TablePositions(Positions):
         access: Access,
         options: Options,
         clear: Callable[[Any], Any] | None,
-        on_deleted: OnDeleted,
+        on_deleted: OnDeleted | None,
         release_s: float,
     ) -> None:
         await rebuild(access, options, clear, on_deleted, release_s)
@@ -185,7 +141,7 @@ class _TablePosition(ClaimPosition):
         self._member, self._last, self._history = member, last, history
         self._given_up = release.given_up
         self._recording: tuple[Claim, int] | None = None
-        """In a store that can move: the claim, and the generation that `committed_mark` had then."""
+        """The claim, and the generation that `committed_mark` had then."""
 
     async def convert(self, store: ConsumerStore, partition: int) -> None:
         member, group = self._member, self._member.options.group
@@ -193,13 +149,14 @@ class _TablePosition(ClaimPosition):
             async with member.converting:
                 await self.table.convert(group, partition, origin)
 
-    async def prepare_for_move(self, store: ConsumerStore, claim: Claim) -> None:
+    async def prepare_marks(self, store: ConsumerStore, claim: Claim, *, can_move: bool) -> None:
         group, partition = self._member.options.group, claim.partition
         if self._member.can_convert:
-            self._recording = claim, (await store.read_mark(partition, committed_mark(group))).generation
-            return
-        with suppress(MarkRefused):  # a later claim has set it
-            await store.move_marks(partition, [Mark(own_table_mark(group), 1, claim.generation)])
+            stored = None if claim.is_first else await store.read_mark(partition, committed_mark(group))
+            self._recording = claim, 0 if stored is None else stored.generation
+        elif can_move:
+            with suppress(MarkRefused):  # a later claim has set it
+                await store.move_marks(partition, [Mark(own_table_mark(group), 1, claim.generation)])
 
     def marks_beside(self, position: int) -> list[Mark]:
         """The generation rises with the position, so this mark can move whenever the group's can."""
@@ -214,28 +171,21 @@ class _TablePosition(ClaimPosition):
         if handled and self._member.options.on_empty_table == "raise":
             raise empty_table(self._member.options.group, partition, handled)
 
-    async def check_start(self, access: Access, partition: int) -> None:
-        await self._member.check_history(access, partition)
+    async def note_start(self, store: ConsumerStore, partition: int, partitions: int) -> None:
+        await Gaps(store, self._member.options.group, partition, partitions).begin(store)
 
-    async def check_behind(self, access: Access, source: EventSource, known: int, marked: int) -> None:
-        """A read model's table is at its last selected event, so a later one shows that it went back."""
-        options, first = self._member.options, known + 1
-        if not (options.is_read_model and options.needs_whole_history):
-            return
-        follow = partial(access.feed.follow, source, waits=False, history=self._history)
-        went_back = has_gap = False
-        while first <= marked and not (went_back and has_gap):
-            try:
-                span = await follow(first, options.selection, min(_PAGE, marked + 1 - first))
-            except HistoryChanged as error:
-                raise PartitionLost(error.message) from error
-            # The table does not move past a notice that has not concerned it.
-            wanted = (each for each in options.wanted(span.events) if not is_record(each))
-            went_back |= any(event.position <= marked for event in wanted)
-            has_gap |= span.deleted > 0
-            first = span.next if span.next <= span.newest else marked + 1
-        if went_back and has_gap:
-            await self._member.check_history(access, source.partition)
+    async def note_behind(
+        self, store: ConsumerStore, partition: int, partitions: int, known: int, marked: int
+    ) -> None:
+        """A table stays at the last event that has changed it. If it is before that one, it was restored,
+        and needs events again whose removal did not concern it so far."""
+        options = self._member.options
+        gaps = Gaps(store, options.group, partition, partitions)
+        committed = await store.read_mark(partition, committed_mark(options.group))
+        if self._member.can_convert and known < committed.position:
+            await gaps.set_baseline(store, accepted=0, passed=0)
+        elif options.stops_at_gaps and await gaps.find(options.filter, range(known + 1, marked + 1)):
+            await gaps.set_baseline(store, passed=marked)
 
     async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
         if claim.position > (end := await newest()):
@@ -253,10 +203,6 @@ class _TablePosition(ClaimPosition):
 
     async def admits(self, event: Event, store: ConsumerStore) -> bool:
         return await self._erasures.admits(event, store, self._given_up)
-
-    async def note_deleted(self) -> None:
-        if self._member.options.routes_notices:
-            await self._erasures.note_removed()
 
     async def watch(self, claim: Claim) -> None:
         with self._member.held.holding(claim, self._last):

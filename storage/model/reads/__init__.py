@@ -8,6 +8,7 @@ Modules
     subscriptions  selections, cursors and batches
     ordering       merges partitions into one order, with causes before their effects
     notices        `Notice`: a deletion record as a subscriber sees it
+    gaps           decides which deleted events a read model lacks
 
 Constraints
     Pure, like all of `model`.

@@ -3,7 +3,8 @@
 Suppose that a group handles types A and B, and an old worker that selects only A restarts. It would move
 the group's position past the Bs. So only a member whose filter covers the stored one may hold partitions.
 A wider filter replaces the stored one at once. Any other filter is stored only while no member is at work.
-A filter that a wider one has replaced is never stored again, so the old worker cannot undo a deployment.
+A filter that a wider one has replaced is not stored again, so the old worker cannot undo a deployment. Only
+a read model can be rolled back (`consuming.filter_gap`).
 
 A filter that selects further events is first stored on trial. No member works until one has fenced the
 others, and has found that the group has passed over none of those events. Otherwise the former one returns.
@@ -70,6 +71,13 @@ EVERYTHING = GroupFilter(notices=True)
 """The widest filter, which stands in for one that is not stored."""
 
 
+class RolledBack(msgspec.Struct, frozen=True):
+    """The wider filter that a read model had before a rollback, and its positions then."""
+
+    filter: GroupFilter
+    positions: tuple[int, ...]
+
+
 class Definition(msgspec.Struct, frozen=True):
     """What a group stores about itself."""
 
@@ -81,19 +89,21 @@ class Definition(msgspec.Struct, frozen=True):
     ordered: bool = False
     former: GroupFilter | None = None
     """While `filter` is on trial, the one with which the group has reached its positions."""
+    rolled_back: RolledBack | None = None
 
     def replaced_by(self, new: Definition) -> Definition:
         """The new definition, on trial if it selects further events."""
         former = self.former or self.filter
         is_safe = former is None or new.filter is None or former.covers(new.filter)
-        return msgspec.structs.replace(new, former=None if is_safe else former)
+        rolled_back = new.rolled_back or self.rolled_back
+        return msgspec.structs.replace(new, former=None if is_safe else former, rolled_back=rolled_back)
 
     def after_trial(self, *, has_passed: bool) -> Definition:
         """The definition with its filter confirmed, or with the former one."""
         if has_passed:
             return msgspec.structs.replace(self, former=None)
         earlier = tuple(takewhile(lambda each: each != self.former, self.widened_from))
-        return Definition(self.by, self.former, earlier, self.ordered)
+        return Definition(self.by, self.former, earlier, self.ordered, rolled_back=self.rolled_back)
 
     def widened_to(self, member: str, wanted: GroupFilter) -> Definition:
         """The definition with a filter that covers the stored one."""

@@ -137,9 +137,14 @@ def table_mark(name: str) -> str:
 
 
 def committed_mark(name: str) -> str:
-    """The name of the mark that mirrors the position in the group's table, for `allsource move`. The
-    group's own mark can be further, if the last events did not change the table."""
+    """The name of the mark that mirrors the position in the group's table, for `allsource move` and to
+    notice a restore. The group's own mark can be further, if the last events did not change the table."""
     return f"{_MARKS}{name}/committed"
+
+
+def baseline_mark(name: str, field: str) -> str:
+    """The name of the mark that stores a field of a read model's `Baseline`."""
+    return f"{_MARKS}{name}/baseline/{field}"
 
 
 def own_table_mark(name: str) -> str:

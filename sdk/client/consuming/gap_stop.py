@@ -1,0 +1,77 @@
+"""Stops a read model's partition before deleted events that it needs (`storage.model.reads.gaps`).
+
+The claim stays, and shows the stop as a failure and as a retry, which the alert counts. Once the gaps are
+accepted, the member claims the partition again.
+"""
+
+import asyncio
+from datetime import datetime
+from functools import partial
+
+from allsource.client.consuming.failures import record_failure
+from allsource.client.consuming.log import LOG
+from allsource.client.consuming.options import Options
+from allsource.client.consuming.retry import aligned, pause, persist
+from allsource.client.consuming.retry_reports import RetryReports
+from allsource.client.consuming.store import Access
+from allsource.storage.groups.gaps import Found, Gaps, at_gaps, details_of
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.errors import EventsDeleted
+from allsource.storage.model.reads.subscriptions import Span
+from allsource.storage.model.times import as_microseconds
+
+CHECK_S = 1.0
+"""How often a stopped partition looks at its gaps."""
+
+
+def since_us(options: Options) -> int:
+    """The time before which the group needs no event."""
+    return as_microseconds(options.start) if isinstance(options.start, datetime) else 0
+
+
+class GapStop:
+    """For one claim of a read model. `stopped` has the member's stopped partitions."""
+
+    def __init__(self, access: Access, options: Options, partition: int, stopped: set[int]) -> None:
+        self._store, self._options, self._stopped = access.store, options, stopped
+        self._gaps = Gaps(access.store, options.group, partition, access.feed.partition_count)
+
+    async def has_gap(self, span: Span) -> bool:
+        """Whether the read model needs one of a span's deleted events."""
+        return bool(await self._find(range(span.first, span.next)))
+
+    async def _find(self, positions: range) -> list[Found]:
+        return await self._gaps.find(self._options.filter, positions, since_us=since_us(self._options))
+
+    async def explained(
+        self, deleted: EventsDeleted, handled: int, given_up: asyncio.Event
+    ) -> EventsDeleted | None:
+        """The error for a subscription's `deleted`, after the `handled` position. None if the gaps were
+        accepted meanwhile. Raises as `persist` does."""
+        if not (found := await persist(partial(self._find, range(handled + 1, NUMBER_MAX)), given_up)):
+            return None
+        group, details = self._options.group, deleted.details
+        message = f"group {group!r}: {at_gaps(group, found)}"
+        return EventsDeleted(message, count=details["count"], last=details["last"], **details_of(found))
+
+    async def wait(
+        self, error: EventsDeleted, handled: int, reports: RetryReports, given_up: asyncio.Event
+    ) -> None:
+        """Report the stop, and wait until no gap is left after the `handled` position, or the claim is
+        given up. Raises as `persist` does."""
+        group, partition = self._options.group, self._gaps.partition
+
+        async def has_gap() -> bool:
+            return bool(await self._find(range(handled + 1, NUMBER_MAX)))
+
+        LOG.get().error("%s", error.message)
+        self._stopped.add(partition)
+        try:
+            with reports.retrying() as report:
+                report(error.message.removeprefix(f"group {group!r}: "), 1)
+                is_recorded = False
+                while not given_up.is_set() and await persist(has_gap, given_up):
+                    is_recorded = is_recorded or await record_failure(self._store, group, partition, error)
+                    await pause(aligned(CHECK_S), given_up)
+        finally:
+            self._stopped.discard(partition)

@@ -1,0 +1,182 @@
+"""Finds a read model's gaps in a partition's deletion records, and stores its `Baseline`.
+
+`storage.model.reads.gaps` decides what a gap is. A record follows the events that it deletes, and a
+stream's newest record covers its earlier ones. So the records from a position on show every later gap.
+"""
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import aclosing, suppress
+from typing import Any, NamedTuple, Protocol
+
+from allsource.storage.groups.group_records import GroupReader
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletion.taken import UNKNOWN, Taken
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import AccessDenied, MarkRefused, NotFound
+from allsource.storage.model.partition import deletions_stream
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.reads.gaps import Baseline, Removal, missed
+from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.storage.model.stream_names.groups import baseline_mark, table_mark
+
+NAMED_MAX = 5
+"""How many streams an error names."""
+_PAGE = 100
+
+
+class MarkStore(GroupReader, Protocol):
+    """A store in which a group's marks can be moved."""
+
+    async def move_marks(self, partition: int, marks: Iterable[Mark]) -> object: ...
+
+
+class Gap(NamedTuple):
+    """Deleted events of one stream, which a read model selects and has not handled."""
+
+    partition: int
+    stream: str
+    types: tuple[str, ...]
+    """Their types; empty if the store does not know all of them."""
+
+
+class Found(NamedTuple):
+    """A `Gap`, with the facts behind it."""
+
+    partition: int
+    removal: Removal
+    taken: list[Taken]
+
+    @property
+    def gap(self) -> Gap:
+        """What a user needs to know of it."""
+        types = tuple(sorted(each.type for each in self.taken))
+        return Gap(self.partition, self.removal.stream, () if UNKNOWN in types else types)
+
+
+def named(found: Sequence[Found]) -> str:
+    """The streams of some gaps, for a message."""
+    names = ", ".join(repr(each.removal.stream) for each in found[:NAMED_MAX])
+    if len(found) > NAMED_MAX:
+        return f"the streams {names} and {pluralize(len(found) - NAMED_MAX, 'other')}"
+    return f"stream {names}" if len(found) == 1 else f"the streams {names}"
+
+
+def at_gaps(group: str, found: Sequence[Found]) -> str:
+    """Why a read model does not continue, and what to do."""
+    return (
+        f"events that it selects were deleted from {named(found)} before it had handled them. To continue"
+        f' without them, run `allsource groups accept-gaps {group}`, or pass on_deleted="skip"'
+    )
+
+
+def details_of(found: Sequence[Found]) -> dict[str, Any]:
+    """The details of an error about some gaps."""
+    streams = [each.removal.stream for each in found[:NAMED_MAX]]
+    return {"partition": found[0].partition, "stream": streams[0], "streams": streams}
+
+
+class Gaps:
+    """The gaps of one read model in one partition. Its calls raise the errors of reads and writes."""
+
+    def __init__(self, store: GroupReader, group: str, partition: int, partition_count: int) -> None:
+        self._store, self._group, self.partition = store, group, partition
+        self._records = deletions_stream(partition, partition_count)
+        self._removals: dict[str, Removal] = {}
+        """By stream, the newest removal, if it was a gap at the last search."""
+        self._asked: tuple[object, ...] = ()
+        self._first = self._version = 0
+        """The last search began at this position, and has read the records up to this version."""
+
+    async def find(
+        self,
+        wanted: GroupFilter,
+        positions: range,
+        *,
+        since_us: int = 0,
+        former: GroupFilter | None = None,
+        baseline: Baseline | None = None,
+    ) -> list[Found]:
+        """The gaps at these positions, by stream. See `missed`. The default is the stored `baseline`. A
+        search that continues the previous one reads only the new records."""
+        asked, first = (wanted, since_us, former, baseline), positions.start
+        is_continued = asked == self._asked and first >= self._first
+        known, version = (self._removals, self._version) if is_continued else ({}, 0)
+        new, version = await self._read(version, first)
+        removals = known | new
+
+        def search(baseline: Baseline, positions: range) -> dict[str, Found]:
+            return {
+                stream: Found(self.partition, removal, taken)
+                for stream, removal in removals.items()
+                if (taken := missed(removal, wanted, baseline, positions, since_us=since_us, former=former))
+            }
+
+        ahead = range(first, NUMBER_MAX)
+        if baseline is None:
+            baseline = await self.baseline() if search(Baseline(), ahead) else Baseline()
+        self._removals = removals = {stream: removals[stream] for stream in search(baseline, ahead)}
+        self._asked, self._first, self._version = asked, first, version
+        return [found for _, found in sorted(search(baseline, positions).items())]
+
+    async def _read(self, known: int, first: int) -> tuple[dict[str, Removal], int]:
+        """The newest removals after the version `known` and from the position `first` on, and the newest
+        version. The role `read` allows only this direction."""
+        removals: dict[str, Removal] = {}
+        while True:
+            newest, oldest = known, NUMBER_MAX
+            records = self._store.stream(self._records, backward=True, page=_PAGE)
+            with suppress(NotFound):
+                async with aclosing(records):
+                    async for record in records:
+                        newest, oldest = max(newest, record.version), record.version
+                        if record.version <= known or record.position < first:
+                            break
+                        removal = Removal.of(record)
+                        if removals.setdefault(removal.stream, removal).record < removal.record:
+                            removals[removal.stream] = removal
+            # Between two pages, a new record may have replaced one that was still unread.
+            if newest - oldest < _PAGE:
+                return removals, newest
+            known = newest
+
+    async def newest_record(self) -> int:
+        """The version of the newest deletion record that the user may read, or 0."""
+        return (await self._read(0, NUMBER_MAX))[1]
+
+    async def baseline(self) -> Baseline:
+        """The stored baseline."""
+        marks = [self._store.read_mark(self.partition, self._mark(field)) for field in Baseline._fields]
+        return Baseline(*[mark.position for mark in await asyncio.gather(*marks)])
+
+    async def set_baseline(self, writer: MarkStore, **fields: int) -> None:
+        """Store fields of the baseline, together."""
+        while True:
+            marks = []
+            for field, value in fields.items():
+                stored = await self._store.read_mark(self.partition, self._mark(field))
+                if stored.position != value:
+                    marks.append(Mark(self._mark(field), value, stored.generation + 1))
+            with suppress(MarkRefused):
+                if marks:
+                    await writer.move_marks(self.partition, marks)
+                return
+
+    async def begin(self, writer: MarkStore, *, accepts: bool = False) -> None:
+        """Store the baseline of an empty read model. It `accepts` the present gaps, or none."""
+        if newest := await self.newest_record():
+            await self.set_baseline(writer, **Baseline(newest, accepts * newest)._asdict())
+
+    def _mark(self, field: str) -> str:
+        return baseline_mark(self._group, field)
+
+
+async def gaps_of_group(
+    store: GroupReader, group: str, wanted: GroupFilter | None, partition: int, count: int, positions: range
+) -> list[Found]:
+    """The gaps at these positions of one of `count` partitions, for a caller that is no member. A group
+    without a table has none, and a user who may not read the deletion records sees none."""
+    if wanted is not None and (await store.read_mark(partition, table_mark(group))).position:
+        with suppress(AccessDenied):
+            return await Gaps(store, group, partition, count).find(wanted, positions)
+    return []
