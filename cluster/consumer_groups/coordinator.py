@@ -237,10 +237,8 @@ class GroupCoordinator:
 
 def observed(name: str, group: GroupCoordinator, version: int, now: int, *, is_paused: bool) -> MemberShare:
     """The response to a caller that is not a member."""
-    share = MemberShare(name, is_paused, version, (), group.observe(now).holders)
-    if not is_paused:
-        return share
-    return share._replace(waits_us=group.waits_us(now), is_settling=group.is_settling(now))
+    holders, waits_us = group.observe(now).holders, group.waits_us(now) if is_paused else None
+    return MemberShare(name, is_paused, version, (), holders, waits_us, group.is_settling(now))
 
 
 def may_have_members(leading_us: int) -> bool:

@@ -80,11 +80,11 @@ class GroupHost:
         if not beat.member:
             if group is not None:
                 return observed(beat.group, group, version, now, is_paused=is_paused)
-            if not is_paused:
-                return MemberShare(beat.group, False, version, (), ())
-            has_past = term > 1 and version > 1  # an earlier coordinator, and more than this pause
+            has_past = term > 1 and version > is_paused  # an earlier coordinator, and more than a pause
             is_settling = has_past and may_have_members(now - self._leading_since(partition))
-            return MemberShare(beat.group, True, version, (), (), (), is_settling)
+            return MemberShare(
+                beat.group, is_paused, version, (), (), () if is_paused else None, is_settling
+            )
         if group is None:
             group = self._begin(
                 beat.group, term, GroupCoordinator(self._partitions, now, is_new=not version), user

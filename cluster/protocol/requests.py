@@ -313,8 +313,8 @@ class MemberShare(NamedTuple):
     changes, the marks have been modified, and members check that their claims still hold.
 
     The response to a query of a paused group has `waits_us`: each member, and how much longer the group
-    waits for it. That is 0 for a member that starts no more events. With `is_settling`, the coordinator is
-    new, and may not know all members yet.
+    waits for it. That is 0 for a member that starts no more events. With `is_settling` in the response to
+    any query, the coordinator is new, and may not know all members yet.
     """
 
     group: str

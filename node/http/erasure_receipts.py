@@ -25,7 +25,7 @@ class ReceiptCopy(TypedDict):
     """A place that may hold erased data."""
 
     kind: Annotated[
-        str, Meta(description="`replicas`, `database`, `checkpoint`, `directory`, `read_model`.")
+        str, Meta(description="`replicas`, `database`, `checkpoint`, `directory`, `read_model`, `group`.")
     ]
     name: str
     clear: bool

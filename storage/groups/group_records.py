@@ -68,6 +68,9 @@ class RecordPage(Protocol):
     @property
     def current_version(self) -> int: ...
 
+    @property
+    def next_from(self) -> int: ...
+
 
 class GroupReader(Protocol):
     """The reads of a group's streams and marks, as `Client` has them."""

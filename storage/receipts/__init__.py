@@ -2,5 +2,6 @@
 
 Modules
     issuing      which deletions a receipt covers, and the receipt itself
-    read_models  what it says about each read model
+    members      whether a group's members may still start a call with erased data
+    read_models  what it says about each read model and group
 """

@@ -1,4 +1,4 @@
-"""What a receipt says about each read model."""
+"""What a receipt says about each read model, and about each group whose members it waits for."""
 
 from __future__ import annotations
 
@@ -10,12 +10,18 @@ from typing import NamedTuple, Protocol
 from allsource.storage.groups.erasure_progress import ErasureProgress, erasure_progress, last_filter
 from allsource.storage.groups.group_records import GroupReader, current_failures, newest_type
 from allsource.storage.groups.pause_wait import Assignment
+from allsource.storage.model.deletion.deletions import TYPES
 from allsource.storage.model.deletion.erasure_receipt import DataCopy
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.stream_names.groups import group_exists
+from allsource.storage.receipts.members import may_start_with_erased
 
 _REBUILD = "rebuild it with `allsource rebuild`"
 _FOREIGN = "(of another namespace)"
+_FETCHED = (
+    "a member may still start a call with data that it fetched before the erasure. One of release 0.13 or"
+    " older must get past the erasure, or stop"
+)
 _ASK_OPERATOR = "ask an operator, whose receipt names it"
 
 
@@ -71,6 +77,13 @@ async def read_model_copies(
             copies.append(
                 DataCopy("read_model", name, problem, _ASK_OPERATOR if step and name != group else step)
             )
+            if problem:
+                continue
+        share, count = await store.assignment(group), store.partition_count
+        if await may_start_with_erased(
+            store, group, share, count, partitions, types=[TYPES["erase"]], until_us=until_us, scope=scope
+        ):
+            copies.append(DataCopy("group", name, _FETCHED))
     return copies, unseen
 
 

@@ -22,6 +22,7 @@ isolation         runs one handler call alone in the process, to find the event 
 stopping          ends a partition's work at a failure, after the earlier events
 gap_stop          stops a read model before deleted events that it needs
 removals          finds out whether an event was erased or deleted since it was read
+erasure_watch     keeps a call from starting with data that was erased after it was fetched
 failures          records why a member stopped; log has its logger
 retry_reports     records the retry that a partition is in, which a successor continues
 database_errors   classifies the errors of the store and of the user's database

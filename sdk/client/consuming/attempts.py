@@ -141,7 +141,7 @@ class Attempts:
         shared: SharedState,
         record_wait: RecordWait,
     ) -> None:
-        self._shared, self._store = shared, access.store
+        self._shared, self._store, self._erasures = shared, access.store, shared.erasures
         self._probe_store = partial(shared.overload.probe, access) if options.waits_for_store else None
         self._reports = reports
         self._member_slots = member_slots
@@ -345,14 +345,20 @@ class Attempts:
         With `crashes`, the number counted so far, each call runs alone, as does the replay of an event
         that crashed members. Raises `RetryAbandoned` instead of calling the handler once
         the partition is being released."""
-        with self._reports.retrying() as report:
-            await self._report_losses(events[0], report)
-            if self._options.handler_timeout_s is not None:
-                await self._shared.calls.wait_for_threads(events, self._given_up)
-            made = 0 if is_replay or not self._reports.inherited else await self._inherit(events, report)
-            if made is None:
-                return _Divided()
-            return await self._repeat(events, report, made + 1, crashes, is_replay=is_replay, parts=parts)
+        self._erasures.begin(events)
+        try:
+            with self._reports.retrying() as report:
+                await self._report_losses(events[0], report)
+                if self._options.handler_timeout_s is not None:
+                    await self._shared.calls.wait_for_threads(events, self._given_up)
+                inherits = self._reports.inherited and not is_replay
+                if (made := await self._inherit(events, report) if inherits else 0) is None:
+                    return _Divided()
+                return await self._repeat(
+                    events, report, made + 1, crashes, is_replay=is_replay, parts=parts
+                )
+        finally:
+            self._erasures.end(events)
 
     async def _inherit(self, events: list[Event], report: Report) -> int | None:
         """Wait out the delay of a retry that an earlier claim has left at these events. Returns the number
@@ -418,6 +424,7 @@ class Attempts:
             async with self._shared.overload.turn(allowance.refusals), self._places, self._member_slots:
                 call = await self._isolation.acquire(self._given_up, is_alone=is_alone)
                 try:
+                    await self._erasures.catch_up(events, self._given_up)
                     await self._position.before_call(context)
                     self._check_held()
                     if is_parked and not await self._may_replay(events[0], is_first=is_first):
@@ -533,7 +540,12 @@ class Attempts:
 
     async def _may_replay(self, event: Event, *, is_first: bool) -> bool:
         """Prepare an attempt at a parked event. Returns False if the event has been discarded."""
-        await (self._parking.replay_begins(event) if is_first else self._parking.read_discards())
+        if is_first:
+            await self._parking.replay_begins(event)
+            await self._release_if_removed([event])  # from that link on, a receipt waits for this member
+            self._check_held()
+        else:
+            await self._parking.read_discards()
         return event.position not in self._parking.discarded
 
     async def _delay(self, seconds: float) -> None:

@@ -371,6 +371,7 @@ class Consumer[H: Callable[..., Any]]:
         self._is_running = True
         self.member = self.member or _new_name()
         self._shared = self._new_state()
+        self._shared.erasures.has_batch_out = self._has_batch_out
         self._handle = self._shared.positions.handle_with(self._adapted_handler(), self._event_calls())
         watching = asyncio.create_task(self._shared.watch(self._troubles, self._backlogs))
         probing = asyncio.create_task(self._shared.database.watch())
@@ -573,12 +574,14 @@ class Consumer[H: Callable[..., Any]]:
             ordered=self._options.ordered,
             has_prefixes=bool(self._options.filter.prefixes),
         )
+        sent_at = time.monotonic()
         try:
             share = await beat
         except (Unavailable, OutcomeUnknown) as error:
             self._shared.outages.heartbeat(error)
             raise
         self._shared.outages.heartbeat(None)
+        self._shared.erasures.heard(sent_at)
         self._heard_at = time.monotonic()
         return share
 

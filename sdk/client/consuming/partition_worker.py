@@ -38,6 +38,7 @@ from allsource.client.consuming.claim import (
     claim,
     crashes_at,
 )
+from allsource.client.consuming.erasure_watch import WatchedClaim
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.gap_stop import GapStop
 from allsource.client.consuming.log import LOG
@@ -190,10 +191,24 @@ class PartitionWorker:
         self._reports = RetryReports(
             self._store, options.group, partition, access.feed.partition_count, self._retry_text
         )
+        self._erasures = WatchedClaim(
+            shared.erasures,
+            self._store,
+            partition,
+            deletions_stream(partition, access.feed.partition_count),
+            wanted=options.filter,
+            release=self._release,
+            progress=self,
+        )
 
     @property
     def _given_up(self) -> asyncio.Event:
         return self._release.given_up
+
+    @property
+    def handled(self) -> int:
+        """The position up to which all events are handled."""
+        return self.progress.position
 
     @property
     def behind(self) -> int:
@@ -272,6 +287,7 @@ class PartitionWorker:
             raise
         finally:
             self._reports.close()
+            self._erasures.close()
             for stream_queue in self._stream_queues.values():  # its parts hold this worker in a cycle
                 stream_queue.clear()
             self._isolation.unchecked.discard(self)
@@ -334,6 +350,7 @@ class PartitionWorker:
             prefix=options.selection.prefix,
             on_deleted=options.on_deleted,
         )
+        await persist(self._erasures.open, self._given_up)
         await persist(self.parking.load, self._given_up)
         prepare = partial(self._position.prepare_marks, self._store, self._claim)
         await persist(lambda: prepare(can_move=self._access.can_move), self._given_up)
@@ -367,6 +384,7 @@ class PartitionWorker:
                 beside = [
                     idle,
                     work.create_task(self._keep_marking()),
+                    work.create_task(self._erasures.keep_confirming(self._check_claim)),
                     work.create_task(self._replay_when_asked(work)),
                     work.create_task(self._position.watch(self._claim)),
                     work.create_task(

@@ -25,7 +25,7 @@ class Reason(Enum):
     REQUESTED = "the member stops, or no longer needs the claim"
     FAILED = "the group has failed"
     DELIVERY_ENDED = "the ordered delivery has ended"
-    EVENTS_REMOVED = "an event was erased or deleted between two attempts"
+    EVENTS_REMOVED = "an event was erased or deleted after it was fetched"
     POSITION_IN_DOUBT = "the database may have lost commits"
 
 

@@ -12,6 +12,7 @@ from functools import partial
 from itertools import count
 from typing import NamedTuple
 
+from allsource.client.consuming.erasure_watch import ErasureWatch
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.overload import Overload
@@ -206,6 +207,7 @@ class SharedState:
         self.losses = Losses()
         self.definitions = Definitions(options.group)
         self.uncounted = UncountedFailures()
+        self.erasures = ErasureWatch(options.group, is_ordered=options.ordered)
         self.is_paused = False
         """Whether the coordinator's latest response says so."""
         self.stopped: set[int] = set()
@@ -223,6 +225,7 @@ class SharedState:
         """Run the checks until cancelled. For the arguments, see `OutageLog.tick` and `StallLog.check`."""
         for tick in count(1):
             await asyncio.sleep(TICK_S)
+            self.erasures.tick()
             self.outages.tick(await troubles())
             if tick % (REMINDER_TICKS // 2) == 0:
                 self.stalls.check(tick, await backlogs())

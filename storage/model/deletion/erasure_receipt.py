@@ -38,7 +38,7 @@ class DataCopy(NamedTuple):
     """A place that may hold erased data."""
 
     kind: str
-    """`replicas` (those of one node), `database`, `checkpoint`, `directory` or `read_model`."""
+    """`replicas` (those of one node), `database`, `checkpoint`, `directory`, `read_model` or `group`."""
     name: str
     problem: str = ""
     """Why it may still hold the data; empty if it is clear."""

@@ -209,6 +209,12 @@ def retries_mark(name: str) -> str:
     return f"{_MARKS}{name}/retries"
 
 
+def confirmed_mark(name: str) -> str:
+    """The name of the mark that stores a version of the partition's deletion stream. No member starts a
+    call with data that the records up to there have erased."""
+    return f"{_MARKS}{name}/confirmed"
+
+
 def probe_mark(name: str) -> str:
     """The name of the mark that a member moves to find out whether a partition accepts writes."""
     return f"{_MARKS}{name}/probe"

@@ -27,7 +27,8 @@ from allsource.client import (
     Overloaded,
     Unavailable,
 )
-from allsource.client.consuming import consumer, partition_worker, retry_reports
+from allsource.client.consuming import consumer, partition_worker, retry_reports, shared_state
+from allsource.client.consuming.erasure_watch import WatchedClaim
 from allsource.cluster.budgets.memory import MemoryAccount
 from allsource.cluster.consumer_groups import coordinator
 from allsource.node.http.connection import HttpConnection
@@ -333,6 +334,31 @@ async def test_a_fetch_returns_no_data_that_was_erased_before(client, http, orde
     if not is_fetched:
         await member.send("ack", fetched)
     assert await member.take(2) == [None, "last"]
+
+
+async def test_a_receipt_waits_for_a_batch_that_has_erased_data(client, http, monkeypatch):
+    async def is_awaited():
+        return any(copy.kind == "group" for copy in (await client.erasure_receipt()).copies)
+
+    async def is_over():
+        return not await is_awaited()
+
+    async def has_read_twice():
+        return len(reads) > 2
+
+    reads, read = [], WatchedClaim.read_records
+    monkeypatch.setattr(shared_state, "TICK_S", 0.05)
+    monkeypatch.setattr(WatchedClaim, "read_records", lambda self: reads.append(1) or read(self))
+    await fill(client, "s-1", "first", "personal")
+    member = await join(http)
+    fetched = await member.next()
+    await client.erase("s-1", [2])
+    reads.clear()
+    await until(has_read_twice)
+    assert await is_awaited()
+    await member.send("ack", fetched, count=1)
+    await until(is_over)
+    assert data_of(await member.next()) == [None]
 
 
 @pytest.mark.parametrize("has_deletions", [False, True])
