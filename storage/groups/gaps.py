@@ -76,48 +76,30 @@ def details_of(found: Sequence[Found]) -> dict[str, Any]:
     return {"partition": found[0].partition, "stream": streams[0], "streams": streams}
 
 
-class Gaps:
-    """The gaps of one read model in one partition. Its calls raise the errors of reads and writes."""
+class Removals:
+    """Reads one partition's deletion records. Its calls raise the errors of reads."""
 
-    def __init__(self, store: GroupReader, group: str, partition: int, partition_count: int) -> None:
-        self._store, self._group, self.partition = store, group, partition
-        self._records = deletions_stream(partition, partition_count)
-        self._removals: dict[str, Removal] = {}
-        """By stream, the newest removal, if it was a gap at the last search."""
-        self._asked: tuple[object, ...] = ()
-        self._first = self._version = 0
-        """The last search began at this position, and has read the records up to this version."""
+    def __init__(self, store: GroupReader, partition: int, partition_count: int) -> None:
+        self._store, self._records = store, deletions_stream(partition, partition_count)
+        self._known: dict[str, Removal] = {}
+        self._first, self._version = NUMBER_MAX, 0
+        """`_known` has the records from this position on, up to this version."""
 
-    async def find(
-        self,
-        wanted: GroupFilter,
-        positions: range,
-        *,
-        since_us: int = 0,
-        former: GroupFilter | None = None,
-        baseline: Baseline | None = None,
-    ) -> list[Found]:
-        """The gaps at these positions, by stream. See `missed`. The default is the stored `baseline`. A
-        search that continues the previous one reads only the new records."""
-        asked, first = (wanted, since_us, former, baseline), positions.start
-        is_continued = asked == self._asked and first >= self._first
-        known, version = (self._removals, self._version) if is_continued else ({}, 0)
+    async def since(self, first: int) -> dict[str, Removal]:
+        """By stream, the newest removal, if it is at the position `first` or later. Earlier ones may be
+        included. Only new records are read, unless `first` is lower than in the previous call."""
+        known, version = (self._known, self._version) if first >= self._first else ({}, 0)
         new, version = await self._read(version, first)
-        removals = known | new
+        self._known, self._first, self._version = known | new if new else known, first, version
+        return self._known
 
-        def search(baseline: Baseline, positions: range) -> dict[str, Found]:
-            return {
-                stream: Found(self.partition, removal, taken)
-                for stream, removal in removals.items()
-                if (taken := missed(removal, wanted, baseline, positions, since_us=since_us, former=former))
-            }
+    def keep_only(self, streams: Iterable[str]) -> None:
+        """Omit the other streams from later results, until they have a new record."""
+        self._known = {stream: self._known[stream] for stream in streams}
 
-        ahead = range(first, NUMBER_MAX)
-        if baseline is None:
-            baseline = await self.baseline() if search(Baseline(), ahead) else Baseline()
-        self._removals = removals = {stream: removals[stream] for stream in search(baseline, ahead)}
-        self._asked, self._first, self._version = asked, first, version
-        return [found for _, found in sorted(search(baseline, positions).items())]
+    async def newest_record(self) -> int:
+        """The version of the newest deletion record that the user may read, or 0."""
+        return (await self._read(0, NUMBER_MAX))[1]
 
     async def _read(self, known: int, first: int) -> tuple[dict[str, Removal], int]:
         """The newest removals after the version `known` and from the position `first` on, and the newest
@@ -140,9 +122,41 @@ class Gaps:
                 return removals, newest
             known = newest
 
-    async def newest_record(self) -> int:
-        """The version of the newest deletion record that the user may read, or 0."""
-        return (await self._read(0, NUMBER_MAX))[1]
+
+class Gaps:
+    """The gaps of one read model in one partition. Its calls raise the errors of reads and writes."""
+
+    def __init__(self, store: GroupReader, group: str, partition: int, partition_count: int) -> None:
+        self._store, self._group, self.partition = store, group, partition
+        self._removals = Removals(store, partition, partition_count)
+        self._baseline = Baseline()
+        """As it was last read. It only grows while a claim lasts."""
+
+    async def find(
+        self,
+        wanted: GroupFilter,
+        positions: range,
+        *,
+        since_us: int = 0,
+        former: GroupFilter | None = None,
+        baseline: Baseline | None = None,
+    ) -> list[Found]:
+        """The gaps at these positions, by stream. See `missed`. The default is the stored `baseline`.
+        What is no gap is forgotten, so later calls may differ only in their positions."""
+        removals = await self._removals.since(positions.start)
+
+        def search(baseline: Baseline, positions: range) -> list[Found]:
+            return [
+                Found(self.partition, removal, taken)
+                for removal in removals.values()
+                if (taken := missed(removal, wanted, baseline, positions, since_us=since_us, former=former))
+            ]
+
+        ahead = search(self._baseline, range(positions.start, NUMBER_MAX))
+        self._removals.keep_only(each.removal.stream for each in ahead)
+        if ahead:
+            self._baseline = await self.baseline() if baseline is None else baseline
+        return sorted(search(self._baseline, positions), key=lambda each: each.removal.stream)
 
     async def baseline(self) -> Baseline:
         """The stored baseline."""
@@ -164,7 +178,7 @@ class Gaps:
 
     async def begin(self, writer: MarkStore, *, accepts: bool = False) -> None:
         """Store the baseline of an empty read model. It `accepts` the present gaps, or none."""
-        if newest := await self.newest_record():
+        if newest := await self._removals.newest_record():
             await self.set_baseline(writer, **Baseline(newest, accepts * newest)._asdict())
 
     def _mark(self, field: str) -> str:
@@ -176,7 +190,8 @@ async def gaps_of_group(
 ) -> list[Found]:
     """The gaps at these positions of one of `count` partitions, for a caller that is no member. A group
     without a table has none, and a user who may not read the deletion records sees none."""
-    if wanted is not None and (await store.read_mark(partition, table_mark(group))).position:
+    kind = await store.read_mark(partition, table_mark(group))
+    if wanted is not None and (kind.position or not kind.generation):  # only a claim shows a table
         with suppress(AccessDenied):
             return await Gaps(store, group, partition, count).find(wanted, positions)
     return []

@@ -7,7 +7,7 @@ the state of this group or of others in a list.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing, suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -221,6 +221,8 @@ class _Failure(msgspec.Struct):
     stream: str
     error: str
     generation: _Number
+    member: str = ""
+    """The member that waits at a gap."""
 
 
 def _record[T](event: Event, kind: type[T]) -> T | None:
@@ -450,9 +452,15 @@ async def subjects_of(
 
 
 async def current_failures(
-    store: GroupReader, group: str, partitions: int, reads: PartitionReads | None = None
+    store: GroupReader,
+    group: str,
+    partitions: int,
+    reads: PartitionReads | None = None,
+    *,
+    holders: Mapping[int, str] | None = None,
 ) -> tuple[GroupFailure, ...]:
-    """The newest failure of each partition, if it still applies. The newest comes first."""
+    """The newest failure of each partition, if it still applies. The newest comes first. With `holders`,
+    only the gaps at which those members wait count."""
     reads, stream = reads or PartitionReads(), failures_stream(group)
     try:
         read = partial(store.read_stream, stream, limit=RECENT, backward=True)
@@ -463,6 +471,8 @@ async def current_failures(
     for event in () if page is None else page.events:
         if event.type == FAILED and (record := _record(event, _Failure)) and record.partition < partitions:
             newest.setdefault(record.partition, (record, event.timestamp))
+    if holders is not None:
+        newest = {each: latest for each, latest in newest.items() if holders.get(each) == latest[0].member}
     failures = await asyncio.gather(
         *[reads.read(each, partial(_if_current, store, group, *latest)) for each, latest in newest.items()]
     )

@@ -32,6 +32,7 @@ from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.partition import PARTITION_COUNT, deletions_stream, partition_of
 from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
+from allsource.storage.reading import taking
 from allsource.storage.repository import EventStreamRepository
 from allsource.storage.subscriptions.subscription import Subscription
 from tests.seeds import draw_seed
@@ -178,6 +179,29 @@ class DeletionContract:
         assert (info.first_version, info.current_version, info.created_us) == (7, 10, created)
         assert await events.verify_gapless(A)
         assert (await events.append(A, numbers(11, 11), 10)).streams[0].first_version == 11
+
+    async def test_a_record_names_the_types_of_the_deleted_events(
+        self, events: EventStreamRepository, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(taking, "STEP_WORK", 1)  # each append takes a step
+
+        async def taken() -> set[tuple[Any, ...]]:
+            [record] = (
+                await events.read_stream(
+                    deletions_stream(PARTITION, PARTITION_COUNT), limit=1, backward=True
+                )
+            ).events
+            found = record_of(record.data, record.metadata)[1].taken or ()
+            return {(each.type, each.first, each.last, each.erased, each.deleted_in) for each in found}
+
+        for types in ("XYX", "Y", "XZ"):
+            await events.append(A, [NewEvent.json(each, 1) for each in types])
+        await events.erase(A, [2])
+        await events.truncate(A, before=6)
+        assert await taken() == {("X", 1, 5, False, 0), ("Y", 2, 2, True, 0), ("Y", 4, 4, False, 0)}
+        await events.delete(A)
+        await events.erase(A)
+        assert await taken() == {("X", 1, 5, True, 3), ("Y", 2, 4, True, 3), ("Z", 6, 6, True, 3)}
 
     async def test_a_stream_truncated_to_nothing_still_exists(self, store: Store) -> None:
         events = store.events

@@ -247,7 +247,7 @@ class Attempts:
             return await self._parking.next_event_of(stream)
         except EventsDeleted as error:
             if self._options.waits_at_gaps:  # they stay parked until the gaps are accepted
-                await parking.keep_parked(await parking.next_of(stream))
+                await parking.keep_deleted(stream)
             else:
                 self._stopping.parked_deleted(error)
             return None

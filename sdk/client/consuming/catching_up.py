@@ -146,10 +146,11 @@ class CatchUp:
 
     async def _check_stopped(self) -> None:
         """Raise `EventNotHandled` if a member waits at one of the gaps. Another one may skip them."""
-        share = await self._access.beat(self._group)
-        failures = await current_failures(self._store, self._group, self._access.feed.partition_count)
-        stopped = {each.partition for each in failures if not each.position} & dict(share.holders).keys()
-        if not share.paused and any(each.partition in stopped for each in self._gaps):
+        share, partitions = await self._access.beat(self._group), self._access.feed.partition_count
+        stops = await current_failures(self._store, self._group, partitions, holders=dict(share.holders))
+        if not share.paused and {each.partition for each in stops} & {
+            each.partition for each in self._gaps
+        }:
             raise EventNotHandled(
                 f"group {self._group!r} has stopped: {at_gaps(self._group, self._gaps)}",
                 reason="gap",

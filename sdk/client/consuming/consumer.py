@@ -372,6 +372,7 @@ class Consumer[H: Callable[..., Any]]:
         self.member = self.member or _new_name()
         self._shared = self._new_state()
         self._shared.erasures.has_batch_out = self._has_batch_out
+        self._shared.member = self.member
         self._handle = self._shared.positions.handle_with(self._adapted_handler(), self._event_calls())
         watching = asyncio.create_task(self._shared.watch(self._troubles, self._backlogs))
         probing = asyncio.create_task(self._shared.database.watch())

@@ -24,10 +24,16 @@ RECORDING_S = 5.0
 
 
 async def record_failure(
-    store: ConsumerStore, group: str, partition: int, failure: AllsourceError, quoted: Event | None = None
+    store: ConsumerStore,
+    group: str,
+    partition: int,
+    failure: AllsourceError,
+    quoted: Event | None = None,
+    *,
+    member: str = "",
 ) -> bool:
     """Store a failure. If the cluster does not accept it, log that and return False. Its message may quote
-    an event that was removed while the member finished its other work."""
+    an event that was removed while the member finished its other work. `member` waits at a gap."""
     event, message = {}, failure.message
     if isinstance(failure, HandlerFailed):
         event, message = failure.details, failure.stored_message or message
@@ -45,6 +51,8 @@ async def record_failure(
             }
             if quoted is not None and (subject := subject_of(quoted)):
                 record["subject"] = subject
+            if member:
+                record["member"] = member
             metadata = await error_metadata(store, quoted)
             await store.append(failures_stream(group), NewEvent.json(FAILED, record, metadata))
     except (AllsourceError, TimeoutError) as error:

@@ -13,6 +13,7 @@ from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.retry import aligned, pause, persist
 from allsource.client.consuming.retry_reports import RetryReports
+from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.store import Access
 from allsource.storage.groups.gaps import Found, Gaps, at_gaps, details_of
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -30,10 +31,10 @@ def since_us(options: Options) -> int:
 
 
 class GapStop:
-    """For one claim of a read model. `stopped` has the member's stopped partitions."""
+    """For one claim of a read model."""
 
-    def __init__(self, access: Access, options: Options, partition: int, stopped: set[int]) -> None:
-        self._store, self._options, self._stopped = access.store, options, stopped
+    def __init__(self, access: Access, options: Options, partition: int, shared: SharedState) -> None:
+        self._store, self._options, self._shared = access.store, options, shared
         self._gaps = Gaps(access.store, options.group, partition, access.feed.partition_count)
 
     async def has_gap(self, span: Span) -> bool:
@@ -65,13 +66,14 @@ class GapStop:
             return bool(await self._find(range(handled + 1, NUMBER_MAX)))
 
         LOG.get().error("%s", error.message)
-        self._stopped.add(partition)
+        self._shared.stopped.add(partition)
         try:
             with reports.retrying() as report:
                 report(error.message.removeprefix(f"group {group!r}: "), 1)
+                record = partial(record_failure, self._store, group, partition, error)
                 is_recorded = False
                 while not given_up.is_set() and await persist(has_gap, given_up):
-                    is_recorded = is_recorded or await record_failure(self._store, group, partition, error)
+                    is_recorded = is_recorded or await record(member=self._shared.member)
                     await pause(aligned(CHECK_S), given_up)
         finally:
-            self._stopped.discard(partition)
+            self._shared.stopped.discard(partition)

@@ -8,7 +8,7 @@ Only links after the newest `DELETED` count. A claim that finds many stale links
 followed by the live links. So the cost of a claim depends on what is parked now, not on what ever was.
 
 A parked event that was deleted is dropped when a replay or a later event of its stream reaches it. With
-`on_deleted="raise"`, only a skip drops it.
+`on_deleted="raise"`, only a skip drops it, as when a read model's gaps are accepted.
 
 Every replay that has begun gets an outcome, because `caught_up` waits for one. A member that releases the
 partition asks for the replay again. After a member that has died, the next one keeps the event parked: the
@@ -177,6 +177,12 @@ class Parking:
             links = await persist(last_link, self._given_up)
             if links and any(position in waiting for waiting in self.by_stream.values()):
                 await self._append(links, unless_discarded=position)
+
+    async def keep_deleted(self, stream: str) -> None:
+        """End any replay of a stream whose next parked event is deleted."""
+        position = await self.next_of(stream)
+        await self._write(REPLAY_BEGUN, position, {"stream": stream})
+        await self.keep_parked(position)
 
     async def _rewrite_links(self, version: int) -> int:
         """Invalidate the links up to this version and rewrite the live ones. Returns the new last

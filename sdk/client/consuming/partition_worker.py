@@ -165,7 +165,7 @@ class PartitionWorker:
         self._options = options
         self.source = EventSource("partition", partition)
         self._links = parked_stream(options.group, partition, access.feed.partition_count)
-        self.gap_stop = GapStop(access, options, partition, shared.stopped)
+        self.gap_stop = GapStop(access, options, partition, shared)
         self._release = release or Release(options.group)
         self._is_doubtful = False
         self.progress = HandledPositions(0)
@@ -352,8 +352,9 @@ class PartitionWorker:
         )
         await persist(self._erasures.open, self._given_up)
         await persist(self.parking.load, self._given_up)
-        prepare = partial(self._position.prepare_marks, self._store, self._claim)
-        await persist(lambda: prepare(can_move=self._access.can_move), self._given_up)
+        await persist(
+            partial(self._position.prepare, self._access, self._store, self._claim), self._given_up
+        )
         await self._position.open(self._claim, self.parking)
         await self.parking.end_interrupted_replays()
         if self._claim.skipped:

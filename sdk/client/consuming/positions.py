@@ -112,8 +112,8 @@ class ClaimPosition:
     async def check_suspect(self, claim: Claim, partitions: int) -> None:
         """Refuse to repeat the call during which a member has crashed, if that could double its effect."""
 
-    async def prepare_marks(self, store: ConsumerStore, claim: Claim, *, can_move: bool) -> None:
-        """Read what `marks_beside` needs. A store that `can_move` also records what `convert` will need."""
+    async def prepare(self, access: Access, store: ConsumerStore, claim: Claim) -> None:
+        """Read what the later calls need. A store that can move also records what `convert` needs."""
 
     async def open(self, claim: Claim, parking: Parking) -> None:
         """Take over the loaded list of parked events. Call it once, before any event is handled."""

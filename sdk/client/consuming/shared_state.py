@@ -210,6 +210,7 @@ class SharedState:
         self.erasures = ErasureWatch(options.group, is_ordered=options.ordered)
         self.is_paused = False
         """Whether the coordinator's latest response says so."""
+        self.member = ""
         self.stopped: set[int] = set()
         """The partitions that wait at a gap."""
         self.histories: dict[int, int] = {}

@@ -28,6 +28,7 @@ from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.read_models.retrying_table import RetryingTable
 from allsource.client.read_models.tables import VOID
+from allsource.storage.groups.gaps import Removals
 from allsource.storage.model.deletion.deletions import merged, record_of
 from allsource.storage.model.deletion.taken import Taken
 from allsource.storage.model.errors import NotFound, StreamDeleted
@@ -57,6 +58,8 @@ class _Erased(NamedTuple):
     positions: list[int]
     deleted: list[tuple[int, int]]
     """The ranges of versions that are deleted too."""
+    taken: list[Taken]
+    """If there are such, all deleted events of the stream that the filter selects."""
 
 
 class Erasures:
@@ -70,10 +73,11 @@ class Erasures:
         parking: Parking,
         own: Horizon,
         history: int,
+        removals: Removals,
     ) -> None:
         self._options, self._table, self._claim, self._parking = options, table, claim, parking
         self._horizon_row = f"{options.group}/read/{history}"
-        self._own = own
+        self._own, self._removals = own, removals
         self._stored: Horizon | None = None
         self._seen = deque[int](maxlen=SEEN_MAX)
         """The positions of the events that were erased when this claim read them."""
@@ -89,20 +93,15 @@ class Erasures:
         if not self._options.routes_notices:
             return True
         erased = await persist(partial(self._erased_by, event, store), given_up)
-        if not any(erased):
+        if not (erased.positions or erased.taken):
             return False
         if self._options.on_erased is not None:
             return True
-        if erased.deleted:
+        if erased.taken:
             read = partial(store.read_mark, event.partition, baseline_mark(self._options.group, "created"))
             created = (await persist(read, given_up)).position
-            if all(each.record <= created for each in self._taken(event)):
-                erased = erased._replace(deleted=[])
-        return any(erased) and await self._must_park(event, erased)
-
-    def _taken(self, notice: Event) -> list[Taken]:
-        """The deleted events of the notice's stream that the filter selects."""
-        return Removal.of(notice).selected_by(self._options.filter)
+            erased = erased._replace(taken=[each for each in erased.taken if each.record > created])
+        return bool(erased.positions or erased.taken) and await self._must_park(event, erased)
 
     async def _stored_horizon(self) -> Horizon:
         """The claim's horizon replaces one that the group is past. Half of that change is still true."""
@@ -117,7 +116,9 @@ class Erasures:
 
     async def _must_park(self, notice: Event, erased: _Erased) -> bool:
         stream = record_of(notice.data, notice.metadata)[0].stream
-        digest = blake2b(repr((stream, *erased)).encode(), digest_size=16).hexdigest()
+        digest = blake2b(
+            repr((stream, erased.positions, erased.deleted)).encode(), digest_size=16
+        ).hexdigest()
         row = f"{self._options.group}/erased/{digest}"
         if (earlier := await self._get(row)) == _SETTLED:
             return False
@@ -132,15 +133,14 @@ class Erasures:
         )
         start = max(0, await self._get(start_row(self._options.group)))
         read_before = range(start + 1, last + 1)
-        taken = self._taken(notice) if erased.deleted else []
-        if any(max(each.first, start + 1) <= min(each.last, last) for each in taken):
+        if any(max(each.first, start + 1) <= min(each.last, last) for each in erased.taken):
             return True
         return any(position in read_before for position in set(erased.positions).difference(self._seen))
 
     async def _erased_by(self, notice: Event, store: ConsumerStore) -> _Erased:
         """It includes what earlier notices have erased, because scavenging may have removed those."""
         command, state = record_of(notice.data, notice.metadata)
-        stream, options, found = command.stream, self._options, _Erased([], [])
+        stream, options, found = command.stream, self._options, _Erased([], [], [])
         selection = options.selection
         for kind in (SNAPSHOT, f":{SNAPSHOT}"):  # the name decides, because the type may be unknown
             if is_bookkeeping(stream, kind, selection.types, selection.prefix):
@@ -155,7 +155,10 @@ class Erasures:
                 selected = filter(selection.matches, options.wanted(events))
                 found.positions.extend(event.position for event in selected)
                 version = events[-1].version + 1 if events else first
-        return found if self._taken(notice) else found._replace(deleted=[])
+        if found.deleted:  # perhaps after the notice
+            removal = (await self._removals.since(notice.position)).get(stream) or Removal.of(notice)
+            found.taken.extend(removal.selected_by(options.filter))
+        return found
 
     async def _get(self, name: str) -> int:
         if not self._table.has_own_rows:

@@ -211,7 +211,9 @@ class SharedTransactions:
     def _start(self, transaction: Transaction) -> asyncio.Future[None]:
         if (in_thread := self._calls.in_thread) is not None:
             return in_thread(lambda: run_blocking(transaction.run()))
-        return asyncio.create_task(self._table.driver.in_turn(transaction.run(), writes=True))
+        task = asyncio.create_task(self._table.driver.in_turn(work := transaction.run(), writes=True))
+        task.add_done_callback(lambda _: work.close())  # a cancellation can precede its start
+        return task
 
     async def _call_handler(self, opened: OpenTransaction, event: Event, context: Context) -> None:
         await self._calls.call(partial(opened.call, self._calls.handler), event, context)

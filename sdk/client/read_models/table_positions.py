@@ -32,7 +32,7 @@ from allsource.client.read_models.tables import (
     rows_of,
     standard_rows,
 )
-from allsource.storage.groups.gaps import Gaps
+from allsource.storage.groups.gaps import Gaps, Removals
 from allsource.storage.groups.origin import read_origin
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import MarkRefused
@@ -149,12 +149,13 @@ class _TablePosition(ClaimPosition):
             async with member.converting:
                 await self.table.convert(group, partition, origin)
 
-    async def prepare_marks(self, store: ConsumerStore, claim: Claim, *, can_move: bool) -> None:
+    async def prepare(self, access: Access, store: ConsumerStore, claim: Claim) -> None:
         group, partition = self._member.options.group, claim.partition
+        self._removals = Removals(store, partition, access.feed.partition_count)
         if self._member.can_convert:
             stored = None if claim.is_first else await store.read_mark(partition, committed_mark(group))
             self._recording = claim, 0 if stored is None else stored.generation
-        elif can_move:
+        elif access.can_move:
             with suppress(MarkRefused):  # a later claim has set it
                 await store.move_marks(partition, [Mark(own_table_mark(group), 1, claim.generation)])
 
@@ -198,7 +199,7 @@ class _TablePosition(ClaimPosition):
     async def open(self, claim: Claim, parking: Parking) -> None:
         await super().open(claim, parking)
         self._erasures = Erasures(
-            self._member.options, self.table, claim, parking, self._horizon, self._history
+            self._member.options, self.table, claim, parking, self._horizon, self._history, self._removals
         )
 
     async def admits(self, event: Event, store: ConsumerStore) -> bool:

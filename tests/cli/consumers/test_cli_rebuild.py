@@ -39,7 +39,7 @@ def record(db, table, event, context):
         db.execute("INSERT INTO seen VALUES (?)", [amount])
 
 def options():
-    return {"retry": Backoff(1), "on_deleted": os.environ.get("ON_DELETED", "skip")}
+    return {"retry": Backoff(1), "on_deleted": os.environ.get("ON_DELETED", "skip") or None}
 
 def blocking():
     db, table = opened()
@@ -213,9 +213,10 @@ def test_the_command_fails_if_a_running_worker_waits(node, allsource, monkeypatc
         running.result()
 
 
-def test_deleted_events_need_a_flag(node, allsource):
+def test_deleted_events_need_a_flag(node, allsource, monkeypatch):
+    monkeypatch.setenv("ON_DELETED", "")
     with node.blocking_client(timeout_s=60) as client:
-        client.delete("order-2")
+        client.truncate("order-2", before=2)
     for flag in ("--dry-run", "--yes"):
         assert "--skip-deleted" in allsource(f"rebuild shop:blocking --clear shop:clear {flag}", 1)
     allsource("rebuild shop:blocking --clear shop:clear --yes --skip-deleted")
@@ -223,7 +224,7 @@ def test_deleted_events_need_a_flag(node, allsource):
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_the_flag_overrides_a_consumer_that_stops_at_deleted_events(node, allsource, monkeypatch, target):
+def test_the_flag_accepts_the_gaps_for_running_workers_too(node, allsource, monkeypatch, target):
     monkeypatch.setenv("ON_DELETED", "raise")
     rebuild = f"rebuild {target} --clear shop:clear --yes"
     allsource(rebuild)
@@ -245,15 +246,25 @@ def test_the_flag_overrides_a_consumer_that_stops_at_deleted_events(node, allsou
 
     with node.blocking_client(timeout_s=60) as client:
         with worker():
-            client.delete("order-3")
-            assert "Stop the workers" in allsource(f"{rebuild} --skip-deleted", 1)
-        assert sorted(query("SELECT * FROM seen")) == [(1,), (2,), (3,)]
-        allsource(f"{rebuild} --skip-deleted")
+            client.truncate("order-3", before=2)
+            allsource(f"{rebuild} --skip-deleted")
         assert sorted(query("SELECT * FROM seen")) == [(1,), (2,)]
         client.append("order-3", NewEvent.json("OrderPaid", {"amount": 4}))
         with worker():
             client.group("seen").caught_up(timeout_s=60)
     assert sorted(query("SELECT * FROM seen")) == [(1,), (2,), (4,)]
+
+
+def test_one_command_lists_and_accepts_the_gaps(node, allsource, monkeypatch):
+    monkeypatch.setenv("ON_DELETED", "")
+    allsource("rebuild shop:blocking --clear shop:clear --yes")
+    with node.blocking_client(timeout_s=60) as client:
+        client.append("order-2", NewEvent.json("OrderPaid", {"amount": 4}))
+        client.delete("order-2")
+    for option in ("--dry-run", ""):
+        assert "order-2: OrderPaid" in allsource(f"groups accept-gaps seen {option}")
+    assert "no gaps" in allsource("groups accept-gaps seen")
+    allsource("groups wait seen")
 
 
 def test_a_declared_clear_needs_no_option_and_the_option_replaces_it(allsource):

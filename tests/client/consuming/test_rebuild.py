@@ -108,7 +108,7 @@ async def test_deleted_events_must_be_accepted(node, client, model):
         await member.rebuild(clear)
         async with running(member):
             await caught_up(client)
-            await client.delete("payment-3")
+            await client.truncate("payment-3", before=2)
             with pytest.raises(EventsDeleted) as error:
                 await member.rebuild(clear)
             assert (error.value.details["stream"], model.names) == ("payment-3", ALL)
