@@ -98,6 +98,11 @@ class Stream:
     version: int = 0
     state: str = "open"
     """`deleted` until the next append, or `closed` forever."""
+    deleted_at: int = 0
+    """The version at which a user last deleted it."""
+
+    def delete(self, state: str = "deleted") -> None:
+        self.state, self.deleted_at = state, self.version
 
 
 class Pending(NamedTuple):

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 
-from allsource.client import EventsDeleted, HandlerFailed, NotFound, StreamDeleted
+from allsource.client import Consumer, EventsDeleted, HandlerFailed, NotFound, StreamDeleted
 from tests.lifecycle.applications import Group, Member
 from tests.lifecycle.cluster import FOUNDERS, PARTITIONS
 from tests.lifecycle.conditions import conditions_are_true
@@ -161,6 +161,18 @@ def at_work(world: World, name: str) -> list[Member]:
     return [one for one in world.groups[name].members if one.filter == world.model.filters.get(name)]
 
 
+def is_excused(world: World, event: Stored) -> bool:
+    """Whether a read model may lack the event without an error (rule 156). It may be younger than the
+    deletion of the event's stream."""
+    return event.erased or (event.deleted and event.version <= world.model.streams[event.stream].deleted_at)
+
+
+async def rebuild_without_deleted(world: World, group: Group, consumer: Consumer) -> None:
+    await consumer.rebuild(group.clear, on_deleted="skip")
+    await events_are_readable(world)
+    group.done |= {event.key for event in world.model.events.values() if event.deleted}
+
+
 async def errors_are_true(world: World, group: Group) -> None:
     """A member stops only for a true reason. Its owner then does what the guide says."""
     for member in [member for member in group.members if member.task.done()]:
@@ -185,7 +197,7 @@ async def errors_are_true(world: World, group: Group) -> None:
             world.seen["table rebuilt"] += 1
             others = list(group.members)
             await group.stop()
-            await member.consumer.rebuild(group.clear, on_deleted="skip")
+            await rebuild_without_deleted(world, group, member.consumer)
             for other in others:
                 group.start(world.client, other.filter)
         elif isinstance(error, HandlerFailed) and error.details.get("stream") in group.failing:
@@ -216,6 +228,7 @@ async def events_are_handled(world: World, group: Group) -> None:
     group.done |= {
         e.key for e in events if not wanted.handles(e) or not e.position or (e.deleted and skips)
     }
+    group.done |= {e.key for e in events if group.has_table and is_excused(world, e)}
     group.parked = {(one.partition, one.position) for one in await world.client.group(group.name).parked()}
     group.reached |= {event.key: event.place for event in events if event.place in group.parked}
     if at_work(world, group.name):

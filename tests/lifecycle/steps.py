@@ -432,7 +432,7 @@ async def delete(world: World, stream: str, forever: bool) -> None:
     events = world.model.live(stream)
     only_if(events and not (forever and stream in SUBSCRIBERS))
     await remove(world, events, "delete", stream, *["--forever"] * forever)
-    world.model.streams[stream].state = "closed" if forever else "deleted"
+    world.model.streams[stream].delete("closed" if forever else "deleted")
     timers.note_removed(world, stream)
     for event in events:
         event.deleted = True
@@ -554,7 +554,8 @@ async def join(world: World, group: Group, wanted: Filter) -> None:
         await world.eventually(has_begun)
         error = member.task.exception() if member.task.done() else None
         if old and isinstance(error, InvalidRequest) and error.details.get("reason") == "filter_gap":
-            is_true = any(wanted.handles(e) and not old.matches(e) for e in world.model.live())
+            events = world.model.events.values() if group.has_table else world.model.live()
+            is_true = any(wanted.handles(e) and not old.matches(e) for e in events)
             require(is_true, f"{group.name} is refused for a gap that it does not have: {error}")
             world.seen["gap of a wider filter refused"] += 1
             await group.stop()
@@ -683,7 +684,7 @@ async def reset_group(world: World, name: str, to: str) -> None:
 
 @step(2, name=tuple(name for name, options in GROUPS.items() if "table" in options))
 async def rebuild_table(world: World, name: str) -> None:
-    """Rebuild while the members run. That needs consent if events of the group's streams are gone."""
+    """Rebuild while the members run. That needs consent if events that the group needs are gone."""
     group = existing(world, name)
     only_if(oracle.at_work(world, name))
     wanted, consumer, _ = oracle.at_work(world, name)[0]
@@ -694,9 +695,11 @@ async def rebuild_table(world: World, name: str) -> None:
     except EventsDeleted as error:
         require(any(e.deleted or e.expired for e in events), f"{name} is not rebuilt: {error}")
         world.seen["rebuild told of deleted events"] += 1
-        await consumer.rebuild(group.clear, on_deleted="skip")
+        await oracle.rebuild_without_deleted(world, group, consumer)
     else:
-        require(not any(e.deleted for e in events), f"{name} is rebuilt without a word of deleted events")
+        lost = [e for e in events if e.deleted and wanted.handles(e) and not oracle.is_excused(world, e)]
+        is_strict = group.options["on_deleted"] == "raise"
+        require(not (is_strict and lost), f"{name} is rebuilt without a word of deleted events")
 
 
 @step(1)

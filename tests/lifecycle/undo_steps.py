@@ -28,7 +28,8 @@ async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None
     cancelled = {name: model.timers[name] for name in names if name in model.timers}
     await remove(world, lost, "delete", "--prefix", prefix)
     for event in lost:
-        event.deleted, model.streams[event.stream].state = True, "deleted"
+        event.deleted = True
+        model.streams[event.stream].delete()
         timers.note_removed(world, event.stream)
     if is_written_again:
         await append(world, names[0], 1)

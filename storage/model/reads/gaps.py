@@ -1,4 +1,4 @@
-"""Decides which deleted events a read model lacks (rule 155).
+"""Decides which deleted events a read model lacks (rule 156).
 
 A *gap* is a stream's deleted events that a read model selects and has not handled. `missed` decides that
 for a new, a running, a rebuilt and a restored read model, and for a change of its filter. They differ only
