@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import filterfalse
 from typing import Any
 
 import aiohttp
@@ -46,6 +47,7 @@ from allsource.storage.model.deletion.erasure_receipt import (
     not_scavenged,
     with_erased_timers,
 )
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,
     InvalidRequest,
@@ -58,6 +60,7 @@ from allsource.storage.model.partition import CONTROL_STREAM
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.queries import marks_alone
 from allsource.storage.model.times import rfc3339
+from allsource.storage.receipts.deleted_labels import is_confirmation
 from allsource.storage.receipts.issuing import issue
 from allsource.storage.receipts.read_models import Audience
 
@@ -126,11 +129,16 @@ class ErasureReceipts:
         try:
             async with asyncio.timeout(timeout_s):
                 reads = GroupReads(self._ask, self._serving().placement.reconciler.map.partitions)
-                files, audience = (
+                outcome = await issue(
+                    reads,
+                    request.receipt_id,
+                    request.destroyed,
                     partial(self._files, user, request, timeout_s),
-                    _audience(user, self._users()),
+                    self._move_mark,
+                    unseen=self._unseen,
+                    audience=_audience(user, self._users()),
+                    namespaces=self._users().namespaces,
                 )
-                outcome = await issue(reads, request.receipt_id, files, self._unseen, audience)
         except TimeoutError:
             outcome = Overloaded("the receipt was not ready within the timeout; ask again, or allow more")
         except AllsourceError as error:
@@ -147,6 +155,10 @@ class ErasureReceipts:
     async def _ask(self, request: Request, kind: type[Any] = object) -> Any:
         return await call(self._serving().requests.service.submit, request, kind)
 
+    async def _move_mark(self, mark: Mark) -> None:
+        partitions = self._serving().placement.reconciler.map.partitions
+        await self._ask(marks_alone(0, [mark], partitions), AppendResult)
+
     async def _files(
         self, user: User, request: ReadReceipt, timeout_s: float, covered: ReceiptId
     ) -> list[DataCopy]:
@@ -154,7 +166,7 @@ class ErasureReceipts:
         now = self._serving().placement.reconciler.map
         with suppress(NotFound):
             now = map_in(await self._ask(NEWEST))
-        await self._record_destroyed(now, request.destroyed, within)
+        await self._record_destroyed(now, list(filterfalse(is_confirmation, request.destroyed)), within)
         nodes = [member.id for member in now.members]
         was_starting = self._is_starting(within)  # the reports may be older than its end
         reports = await asyncio.gather(
@@ -254,8 +266,7 @@ class ErasureReceipts:
             raise InvalidRequest(f"{min(unknown)!r} is not the id of a data directory that was removed")
         for directory in directories:
             with suppress(MarkRefused):  # it is recorded already
-                marks = [(_DESTROYED + directory + within, 1, 0)]
-                await self._ask(marks_alone(0, marks, now.partitions), AppendResult)
+                await self._move_mark(Mark(_DESTROYED + directory + within, 1, 0))
 
     async def _directory(self, covered: ReceiptId, within: str, directory: str, version: int) -> DataCopy:
         """A data directory that this version of the cluster map has removed."""

@@ -43,7 +43,7 @@ class NamedCopies:
         until_us, view = ReceiptId.parse(receipt.receipt_id).until_us, await client.cluster()
         store = view["cluster_id"], view["founding_id"]
         copies = [await asyncio.to_thread(_in_backups, each, store, until_us) for each in self._archives]
-        copies += [await _in_export(each, client) for each in self._exports]
+        copies += [await _in_export(each, client, until_us) for each in self._exports]
         return receipt._replace(copies=(*receipt.copies, *copies))
 
 
@@ -87,12 +87,15 @@ def _problem_of(archive: Archive, store: tuple[str, str], until_us: int) -> tupl
     return "", ""
 
 
-async def _in_export(export: ExportedErasures, client: Client) -> DataCopy:
+async def _in_export(export: ExportedErasures, client: Client, until_us: int) -> DataCopy:
     name = str(export.path)
     if not await export.is_of(client):
         problem = "it is an export of another store, which this erasure has not reached"
         return DataCopy(_EXPORT, name, problem, "delete it")
     try:
+        if await export.holds_deleted_labels(client, until_us):
+            problem = "it has labelled events that were deleted before an erasure by label could find them"
+            return DataCopy(_EXPORT, name, problem, "replace it with a new export")
         if not await export.holds_erased(client):
             return DataCopy(_EXPORT, name)
     except AccessDenied as error:

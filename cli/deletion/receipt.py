@@ -66,8 +66,9 @@ def copy_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.option(
     "--destroyed",
     multiple=True,
-    metavar="DIRECTORY",
-    help="Record that the removed data directory with this id no longer exists; repeatable.",
+    metavar="NAME",
+    help="Record that a removed data directory, or a read model's copy of the data, no longer exists. A"
+    " step of the receipt has the name; repeatable.",
 )
 @json_option()
 def receipt(

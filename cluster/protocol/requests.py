@@ -232,7 +232,7 @@ class ReadReceipt(NamedTuple):
     """Read the receipt with this id, or a new one for all erasures so far.
 
     With `starts`, a scavenge begins unless one has confirmed them. `destroyed` names removed data
-    directories that no longer exist.
+    directories that no longer exist, and read models as the steps of a receipt name them.
     """
 
     receipt_id: str = ""

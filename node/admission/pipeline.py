@@ -12,6 +12,7 @@ The node that the client reached writes that audit record. It holds the command,
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol
@@ -37,7 +38,8 @@ from allsource.node.observe.audit import Audit
 from allsource.node.requests.context import RequestSource
 from allsource.node.requests.internal import Submit
 from allsource.storage.model.appends.append import deletion_in
-from allsource.storage.model.deletion.deletions import Deletion
+from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK, Deletion
+from allsource.storage.model.deletion.label_erasures import with_coverage
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
@@ -115,6 +117,9 @@ class Admission:
                     self.refused(error)
                 reply(error)
                 return
+        if type(request) is AppendRequest and _records_label_erasure(request):
+            marks = with_coverage(request.marks[0], user.erasure_scope, time.time_ns() // 1000)
+            request = request._replace(marks=marks)
         if type(request) is ReadReceipt and self._receipts is not None:
             self._receipts(user, request, timeout_ms, reply)
             return
@@ -256,6 +261,10 @@ class _Queue:
                 turn.set_result(None)
             self._turns.popleft()
         self.share.forget(self)
+
+
+def _records_label_erasure(request: AppendRequest) -> bool:
+    return len(request.marks) == 1 and request.marks[0].name == LABEL_ERASURE_MARK
 
 
 def _audit_deletion(audit: Audit, who: str, address: str, command: Deletion, result: str) -> None:

@@ -51,7 +51,7 @@ class CompleteErasures(msgspec.Struct, forbid_unknown_fields=True):
 
     id: Annotated[str, Meta(description=_ID)] | msgspec.UnsetType = msgspec.UNSET
     destroyed: Annotated[
-        list[str], Meta(description="The names of removed data directories that no longer exist.")
+        list[str], Meta(description="The copies that no longer exist, as the receipt's steps name them.")
     ] = []
 
 

@@ -19,6 +19,7 @@ from allsource.storage.model.deletion.erasure_receipt import (
 )
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.postgres.scavenging import confirmed_deletions, remaining_timers
+from allsource.storage.receipts.deleted_labels import MoveMark, is_confirmation
 from allsource.storage.receipts.issuing import issue
 
 _KIND = "database"
@@ -27,16 +28,22 @@ _KIND = "database"
 class Receipts:
     """Serves `ReadReceipt`. The scavenge runs in this process, and ends when the client is closed."""
 
-    def __init__(self, store: Store, reads: GroupReads, tasks: Tasks) -> None:
-        self._store, self._reads, self._tasks = store, reads, tasks
+    def __init__(self, store: Store, reads: GroupReads, move_mark: MoveMark, tasks: Tasks) -> None:
+        self._store, self._reads, self._move_mark, self._tasks = store, reads, move_mark, tasks
         self._scavenge: asyncio.Task[object] | None = None
 
     async def issue(self, request: ReadReceipt) -> ErasureReceipt:
         """The receipt. Raises `InvalidRequest`, or the error of a read."""
-        if request.destroyed:
+        if not all(map(is_confirmation, request.destroyed)):
             raise InvalidRequest("a database has no removed data directories")
+        files = partial(self._files, request)
         return await issue(
-            self._reads, request.receipt_id, partial(self._files, request), UNSEEN_IN_POSTGRESQL
+            self._reads,
+            request.receipt_id,
+            request.destroyed,
+            files,
+            self._move_mark,
+            unseen=UNSEEN_IN_POSTGRESQL,
         )
 
     async def _files(self, request: ReadReceipt, covered: ReceiptId) -> list[DataCopy]:

@@ -5,6 +5,7 @@ stream's newest record covers its earlier ones. So the records from a position o
 """
 
 import asyncio
+import time
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing, suppress
 from typing import Any, NamedTuple, Protocol
@@ -18,7 +19,7 @@ from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.gaps import Baseline, Removal, missed
 from allsource.storage.model.stream_names.group_filter import GroupFilter
-from allsource.storage.model.stream_names.groups import baseline_mark, table_mark
+from allsource.storage.model.stream_names.groups import baseline_mark, emptied_mark, table_mark
 
 NAMED_MAX = 5
 """How many streams an error names."""
@@ -178,6 +179,9 @@ class Gaps:
 
     async def begin(self, writer: MarkStore, *, accepts: bool = False) -> None:
         """Store the baseline of an empty read model. It `accepts` the present gaps, or none."""
+        if self.partition == 0:
+            with suppress(MarkRefused):  # another clock is ahead
+                await writer.move_marks(0, [Mark(emptied_mark(self._group), time.time_ns() // 1000, 0)])
         if newest := await self._removals.newest_record():
             await self.set_baseline(writer, **Baseline(newest, accepts * newest)._asdict())
 

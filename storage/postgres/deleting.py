@@ -82,10 +82,14 @@ _ROWS = """ctid = ANY (ARRAY(
         ORDER BY version) AS found))"""
 _DELETE = f"DELETE FROM events WHERE {_ROWS}"
 _TAKEN = f"""
-    SELECT event_type, min(position), max(position), max(timestamp), NOT ({HAS_CONTENT})
-    FROM (SELECT * FROM events WHERE stream_id = $1 AND version BETWEEN 1 AND $2 ORDER BY version) AS found
+    SELECT event_type, min(position), max(position), max(timestamp), is_erased, bool_or(has_labels)
+    FROM (SELECT NULL::text[] AS labels) AS absent, LATERAL (
+        SELECT event_type, position, timestamp, NOT ({HAS_CONTENT}) AS is_erased,
+               labels IS NOT NULL AS has_labels
+        FROM events WHERE stream_id = $1 AND version BETWEEN 1 AND $2 ORDER BY version) AS found
     GROUP BY 1, 5 ORDER BY 3
 """
+"""`labels` is the column of `absent` until the first label adds one to `events`."""
 _ERASE = f"""
     UPDATE events SET data = '', metadata_bytes = '', payload = NULL, metadata = NULL, encoding = {JSON}
     WHERE {_ROWS} AND {HAS_CONTENT}
@@ -232,9 +236,10 @@ async def records(connection: Any, streams: Sequence[tuple[int, str]]) -> list[R
 async def taken_by(connection: Any, command: Deletion) -> tuple[Taken, ...]:
     """The stored events that a `delete` or a truncation takes."""
     last = command.before - 1 if command.operation == "truncate" else NUMBER_MAX
+    rows = await connection.fetch(_TAKEN, command.stream, last)
     return tuple(
-        Taken(event_type, low, high, as_microseconds(time), is_erased)
-        for event_type, low, high, time, is_erased in await connection.fetch(_TAKEN, command.stream, last)
+        Taken(event_type, low, high, as_microseconds(time), is_erased, labelled_in=int(has_labels))
+        for event_type, low, high, time, is_erased, has_labels in rows
     )
 
 

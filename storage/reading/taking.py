@@ -70,8 +70,11 @@ class TakingScan:
         part, time_us, is_erased = located.part, entry.timestamp_us, self._state.blanks
         low, high = max(self._next, part.first_version), min(last, part.last_version)
         to_position = located.first_position - part.first_version
+        labelled_in = int(bool(part.labels))
         if len(part.types) == 1 and not is_erased(low, high):
-            yield Taken(part.types[0], low + to_position, high + to_position, time_us)
+            yield Taken(
+                part.types[0], low + to_position, high + to_position, time_us, labelled_in=labelled_in
+            )
             return
         firsts: dict[tuple[str, bool], int] = {}
         lasts: dict[tuple[str, bool], int] = {}
@@ -82,4 +85,6 @@ class TakingScan:
                 firsts.setdefault(kind, version + to_position)
                 lasts[kind] = version + to_position
         for kind, first in firsts.items():
-            yield Taken(kind[0], first, lasts[kind], time_us, kind[1])
+            yield Taken(
+                kind[0], first, lasts[kind], time_us, kind[1], labelled_in=0 if kind[1] else labelled_in
+            )

@@ -15,18 +15,25 @@ from allsource.storage.model.deletion.erasure_receipt import (
 )
 from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.receipts.read_models import Audience, ReceiptStore, read_model_copies
+from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespaces
+from allsource.storage.receipts.deleted_labels import DeletedLabels, MoveMark, is_confirmation
+from allsource.storage.receipts.read_models import Audience, ReceiptStore, group_copies, groups_for
 
 
 async def issue(
     store: ReceiptStore,
     receipt_id: str,
+    destroyed: Sequence[str],
     files: Callable[[ReceiptId], Awaitable[Sequence[DataCopy]]],
+    move_mark: MoveMark,
+    *,
     unseen: Sequence[str] = (),
     audience: Audience | None = None,
+    namespaces: Namespaces = NO_NAMESPACES,
 ) -> ErasureReceipt:
     """The receipt with this id, or a new one. `files` reports on the store's own files, and `unseen` are
-    the copies of them that it cannot see. Raises `InvalidRequest` for an id of another store."""
+    the copies of them that it cannot see. It first records the confirmations of read models in
+    `destroyed`. Raises `InvalidRequest` for an id of another store."""
     newest = await asyncio.gather(*[_newest_record(store, p) for p in range(store.partition_count)])
     versions, times_us = zip(*newest, strict=True)
     now = ReceiptId(sum(versions), max(times_us), store_digest(await store.founding_id()))
@@ -37,7 +44,13 @@ async def issue(
             " in this store"
         )
     partitions = [partition for partition, version in enumerate(versions) if version]
-    read_models, kept = await read_model_copies(store, partitions, covered.until_us, audience)
+    groups, scope = await groups_for(store, audience), audience.scope if audience else None
+    labels = DeletedLabels(store, store.partition_count, covered.until_us, scope, namespaces)
+    await labels.load()
+    own = [group for group in groups if not (audience and audience.is_foreign(group))]
+    for name in filter(is_confirmation, destroyed):
+        await labels.confirm(name, own, move_mark)
+    read_models, kept = await group_copies(store, groups, partitions, covered, labels, audience)
     copies, unseen = (*await files(covered), *read_models), (*kept, *UNSEEN, *unseen)
     if audience is None:
         return ErasureReceipt(str(covered), copies, unseen)

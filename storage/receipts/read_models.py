@@ -11,9 +11,10 @@ from allsource.storage.groups.erasure_progress import ErasureProgress, erasure_p
 from allsource.storage.groups.group_records import GroupReader, current_failures, newest_type
 from allsource.storage.groups.pause_wait import Assignment
 from allsource.storage.model.deletion.deletions import TYPES
-from allsource.storage.model.deletion.erasure_receipt import DataCopy
+from allsource.storage.model.deletion.erasure_receipt import DataCopy, ReceiptId
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.stream_names.groups import group_exists
+from allsource.storage.receipts.deleted_labels import DeletedLabels
 from allsource.storage.receipts.members import may_start_with_erased
 
 _REBUILD = "rebuild it with `allsource rebuild`"
@@ -54,19 +55,32 @@ class Audience(NamedTuple):
         return self.scope.overlaps(wanted.prefixes or (wanted.prefix,))
 
 
-async def read_model_copies(
-    store: ReceiptStore, partitions: Sequence[int], until_us: int, audience: Audience | None = None
-) -> tuple[list[DataCopy], list[str]]:
-    """The read models as of the deletion records up to a time in these partitions. Those that keep erased
-    data by their own declaration come separately, as what the store cannot see."""
+async def groups_for(store: ReceiptStore, audience: Audience | None) -> list[str]:
+    """The groups that a receipt concerns, by name."""
     found = await asyncio.gather(*map(store.groups_in, range(store.partition_count)))
+    return [
+        group
+        for group in sorted(name for names in found for name in names)
+        if audience is None or await audience.is_concerned_by(store, group)
+        if group_exists(await newest_type(store, group))
+    ]
+
+
+async def group_copies(
+    store: ReceiptStore,
+    groups: Sequence[str],
+    partitions: Sequence[int],
+    covered: ReceiptId,
+    labels: DeletedLabels,
+    audience: Audience | None,
+) -> tuple[list[DataCopy], list[str]]:
+    """These groups, as of the covered deletion records in these partitions. The read models that keep
+    erased data by their own declaration come separately, as what the store cannot see."""
     copies, unseen, scope = [], [], audience.scope if audience else None
-    for group in sorted(name for names in found for name in names):
-        if audience and not await audience.is_concerned_by(store, group):
-            continue
-        if not group_exists(await newest_type(store, group)):
-            continue
-        progress = await erasure_progress(store, group, store.partition_count, partitions, until_us, scope)
+    count, until_us = store.partition_count, covered.until_us
+    types = list(TYPES.values()) if labels.newest_us else [TYPES["erase"]]
+    for group in groups:
+        progress = await erasure_progress(store, group, count, partitions, until_us, scope)
         name = _FOREIGN if audience and audience.is_foreign(group) else group
         if progress == "keeps":
             unseen.append(f'what the read model {name} keeps, which has on_erased="keep"')
@@ -74,17 +88,28 @@ async def read_model_copies(
             unseen.append(f"what the read model {name} keeps, whose notice a user has discarded")
         elif progress != "no_table":
             problem, step = await _problem_of(store, group, progress)
+            if not problem and await labels.may_be_held_by(group, partitions):
+                problem, step = _deleted_labels(covered, labels.confirmation(group))
             copies.append(
                 DataCopy("read_model", name, problem, _ASK_OPERATOR if step and name != group else step)
             )
             if problem:
                 continue
-        share, count = await store.assignment(group), store.partition_count
+        share = await store.assignment(group)
         if await may_start_with_erased(
-            store, group, share, count, partitions, types=[TYPES["erase"]], until_us=until_us, scope=scope
+            store, group, share, count, partitions, types=types, until_us=until_us, scope=scope
         ):
             copies.append(DataCopy("group", name, _FETCHED))
     return copies, unseen
+
+
+def _deleted_labels(covered: ReceiptId, confirmation: str) -> tuple[str, str]:
+    return (
+        "it may have handled labelled events that were deleted before an erasure by label, which does not"
+        " find those",
+        f"{_REBUILD}. Or remove what it has of the erased labels yourself, and run `allsource receipt"
+        f" {covered} --destroyed {quote(confirmation)}`",
+    )
 
 
 async def _problem_of(store: ReceiptStore, group: str, progress: ErasureProgress) -> tuple[str, str]:

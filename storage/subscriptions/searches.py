@@ -278,18 +278,22 @@ def check_complete(done: LabelErasure, *, may_read_all: bool = True, may_delete:
 
 async def record_erasure(append: Append) -> None:
     """Record the time of an erasure by label in a cluster. It has not found the events that were deleted by
-    then, and an export may still have them. Raises `OutcomeUnknown`."""
+    then, and an export or a read model may still have them. Raises `OutcomeUnknown`."""
 
-    async def move() -> None:
-        mark = Mark(LABEL_ERASURE_MARK, time.time_ns() // 1000, 0)
-        # Refused after a later erasure, and for a user who may delete nothing.
-        with suppress(MarkRefused, AccessDenied):
+    async def move(time_us: int) -> None:
+        mark = Mark(LABEL_ERASURE_MARK, time_us, 0)
+        with suppress(AccessDenied):  # the user may delete nothing
             await append(AppendRequest((), marks=(mark,), partition=0, timestamp_us=UNDATED_US))
 
-    with suppress(OutcomeUnknown, Unavailable):  # the retry of a move is not idempotent
-        return await move()
+    time_us = time.time_ns() // 1000
     try:
-        await move()
+        with suppress(OutcomeUnknown, Unavailable):  # the retry of a move is not idempotent
+            return await move(time_us)
+    except MarkRefused as refused:  # another clock is ahead, and receipts must still see a new erasure
+        time_us = refused.details.get("position", 0) + 1
+    try:
+        with suppress(MarkRefused):
+            await move(max(time_us, time.time_ns() // 1000))
     except Unavailable as error:
         raise OutcomeUnknown(
             f"the erasure is not recorded, and it is safe to repeat it: {error.message}", cause=error.code

@@ -41,6 +41,13 @@ async def test_a_lost_move_is_repeated():
     assert append.await_count == 2
 
 
+async def test_an_erasure_is_recorded_after_one_whose_clock_was_ahead():
+    ahead_us = 1 << 60
+    append = AsyncMock(side_effect=[MarkRefused(LABEL_ERASURE_MARK, ahead_us, 0), None])
+    await record_erasure(append)
+    assert append.await_args.args[0].marks[0].position > ahead_us
+
+
 async def test_a_failure_does_not_claim_that_nothing_was_erased():
     with pytest.raises(OutcomeUnknown, match="safe to repeat"):
         await record_erasure(AsyncMock(side_effect=Unavailable("no leader")))

@@ -140,6 +140,12 @@ def blank_event(line: bytes, erased: Erased) -> bytes:
     return _fitted(line, [as_erased, *({**kept, "data": Raw(data)} for data in _NOTHING)])
 
 
+def is_labelled_below(line: bytes, first_versions: Mapping[str, int]) -> bool:
+    """Whether the line is an event with labels, below the first version of its stream."""
+    key = event_key_in(line)
+    return key is not None and key[1] < first_versions.get(key[0], 0) and "labels" in _decode_fields(line)
+
+
 def timer_stream(line: bytes) -> str:
     """The stream of a timer that has content; empty for any other line."""
     return _decode_timer(line).timer.stream if line.startswith(_TIMER) and blank_timer(line) != line else ""

@@ -12,6 +12,7 @@ from allsource.cli.transfer.export_format.blanking import (
     blank_event,
     draft_of,
     erased_in,
+    is_labelled_below,
     lines_in,
     timer_stream,
 )
@@ -19,6 +20,8 @@ from allsource.cli.transfer.export_format.lines import Header, SectionEnd, found
 from allsource.cli.transfer.export_format.sections import what_is_in
 from allsource.cli.transfer.records import DeletionRecord, read_records
 from allsource.client import Client, InvalidRequest, NotFound
+from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
+from allsource.storage.model.deletion.label_erasures import RecordTimes
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
@@ -89,6 +92,31 @@ class ExportedErasures:
         prefixes = filters.get("prefix") or ""
         for prefix in [prefixes] if isinstance(prefixes, str) else prefixes:
             await client.list_streams(prefix=prefix, partition=0, limit=1, complete=True)
+
+    async def holds_deleted_labels(self, client: Client, until_us: int) -> bool:
+        """Whether it has a labelled event that may have been deleted before an erasure by label, and by
+        this time (rule 157). Raises as `holds_erased` does."""
+        erased_us = min(until_us, (await client.read_mark(0, LABEL_ERASURE_MARK)).position)
+        if not erased_us:
+            return False
+        await self._check_readable(client)
+        count, first_versions = self._header.partitions, dict[str, int]()
+        for partition in range(count):
+            records = (await read_records(client, partition, count)).records
+            times = RecordTimes((each.version, each.timestamp_us) for each in records)
+            for stream, record in {each.stream: each for each in records}.items():
+                if any(
+                    times.may_be_missed(one, erased_us) for one in record.state.taken_in(record.version)
+                ):
+                    first_versions[stream] = record.state.first_version
+        if not first_versions:
+            return False
+        if self._end is None:
+            from allsource.cli.transfer.export_format.parquet import has_labelled_below
+
+            return await asyncio.to_thread(has_labelled_below, self.path, first_versions)
+        labelled = (is_labelled_below(line, first_versions) for line in lines_in(self.path))
+        return await asyncio.to_thread(any, labelled)
 
     async def holds_erased(self, client: Client) -> bool:
         """Whether it has the data of an erased event, or of a timer that may have been

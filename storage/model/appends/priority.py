@@ -41,9 +41,13 @@ def priority_of(request: AppendRequest) -> Priority:
     # A receipt is the outcome of a request, stored in marks so that a retry gets the same response.
     if not request.parts and request.marks and request.marks[0].name.startswith(RECEIPT_MARKS):
         return Priority.MEMBERSHIP
-    if not request.parts and [mark.name for mark in request.marks] == [LABEL_ERASURE_MARK]:
+    if not request.parts and _records_label_erasure(request):
         return Priority.MEMBERSHIP  # it completes an erasure
     return min((_of_stream(part.stream) for part in request.parts), default=Priority.BOOKKEEPING)
+
+
+def _records_label_erasure(request: AppendRequest) -> bool:
+    return bool(request.marks) and all(mark.name.startswith(LABEL_ERASURE_MARK) for mark in request.marks)
 
 
 def _of_stream(stream: str) -> Priority:

@@ -6,6 +6,7 @@ Modules
     taken            the types of the events that a stream has lost
     deleted_parts    what identifies a deleted append when it moves to another cluster
     erasure_archive  the erased versions that no longer fit into a deletion record
+    label_erasures   the times of the erasures by label, and which deleted events they may have missed
     erasure_receipt  the copies of erased data, and whether each is clear
     erasure_scope    what the erasures and receipts of a namespace's user cover
     snapshots        which snapshots go with the events that they were taken of

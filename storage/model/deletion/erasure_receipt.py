@@ -22,7 +22,7 @@ UNSEEN = (
     "a database or cluster from which this store was moved, restored or imported",
     "what applications and consumer groups without a table or notices have stored, logged or sent",
     "what a read model has kept from the erasures before it was given notices=True",
-    "what read models and exports keep of events that were deleted, and whose stream was not erased",
+    "what read models and exports keep of deleted events, unless an erasure covers their stream or label",
     "after an erasure by label, the events and timers of appends without the label",
     "rows of an outbox that are not relayed yet",
     "deleted rows of an outbox or a read model in their database's logs, statistics and unvacuumed files",

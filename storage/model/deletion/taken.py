@@ -30,11 +30,13 @@ class Taken(msgspec.Struct, frozen=True, array_like=True):
     """The version of the deletion record that took the last event."""
     deleted_in: int = 0
     """The version of the first record that deleted the whole stream with all these events, or 0."""
+    labelled_in: int = 0
+    """No record before this version has taken an event with labels. 0 if none of the events had any."""
 
 
 def unknown(record: int = 0, *, is_deleted: bool = False) -> Taken:
     """The summary of events of which nothing was recorded."""
-    return Taken(UNKNOWN, 1, 0, 0, record=record, deleted_in=record if is_deleted else 0)
+    return Taken(UNKNOWN, 1, 0, 0, record=record, deleted_in=record if is_deleted else 0, labelled_in=1)
 
 
 def joined(earlier: Taken, later: Taken) -> Taken:
@@ -47,6 +49,7 @@ def joined(earlier: Taken, later: Taken) -> Taken:
         earlier.erased and later.erased,
         max(earlier.record, later.record),
         earlier.deleted_in and later.deleted_in and max(earlier.deleted_in, later.deleted_in),
+        min(earlier.labelled_in, later.labelled_in) or max(earlier.labelled_in, later.labelled_in),
     )
 
 
@@ -67,7 +70,7 @@ def after_removal(
 ) -> tuple[Taken, ...]:
     """The summaries in the record with this version. `found` are the events that it takes. It `deletes` or
     `erases` the whole stream, or neither."""
-    new = [replace(each, record=record) for each in found]
+    new = [replace(each, record=record, labelled_in=each.labelled_in and record) for each in found]
     if new and all(each.last for each in new):  # the earlier events precede these
         last, last_us = max(1, min(each.first for each in new) - 1), min(each.last_us for each in new)
         before = [each if each.last else replace(each, last=last, last_us=last_us) for each in before]

@@ -342,7 +342,8 @@ class LogRepair:
         """What the stream has lost after the point. The new log uses the later positions again."""
         known = self._streams[name].state.taken or ()
         later = [each for each in self._later.states[name].taken or () if each not in known]
-        return [Taken(each.type, each.first, 0, 0, each.erased) for each in later] or [unknown()]
+        found = [Taken(t.type, t.first, 0, 0, t.erased, labelled_in=t.labelled_in) for t in later]
+        return found or [unknown()]
 
     def _tail_appends(
         self, name: str, last_tag_numbers: dict[str, int], event_ids: Iterator[bytes]

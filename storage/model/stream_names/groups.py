@@ -147,6 +147,11 @@ def baseline_mark(name: str, field: str) -> str:
     return f"{_MARKS}{name}/baseline/{field}"
 
 
+def emptied_mark(name: str) -> str:
+    """The name of the mark in partition 0 that stores when a read model was created or last rebuilt."""
+    return f"{_MARKS}{name}/emptied"
+
+
 def own_table_mark(name: str) -> str:
     """The name of the mark that says that the group has a custom class of table, whose positions `allsource
     move` cannot convert."""

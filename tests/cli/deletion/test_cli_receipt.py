@@ -352,6 +352,17 @@ async def test_a_bucket_is_clear_only_without_the_old_versions(shop, monkeypatch
         assert not Archive(destination).retained().versions
 
 
+async def test_the_files_with_a_deleted_labelled_event_are_not_clear(shop, tmp_path):
+    destination = tmp_path / "backups"
+    assert await shop.run("backup", destination) == 0
+    assert await shop.run("checkpoint", "before") == 0
+    assert await shop.run("truncate", "customer", "--before", 2, "--yes") == 0
+    words = "erase", "--label", f"label:{MARKER}", "--yes", "--wait", "--backup", destination
+    assert kinds(await shop.receipt(*words)) == ["checkpoint", "backup"]
+    assert await shop.run("checkpoint", "remove", "before") == 0
+    assert not [path for path in shop.holders() if not path.is_relative_to(destination)]
+
+
 async def test_a_backup_that_a_fast_clock_has_dated_is_not_clear(shop, tmp_path):
     destination = tmp_path / "backups"
     assert await shop.run("backup", destination) == 0

@@ -17,7 +17,9 @@ from allsource import Client, NewEvent, SqliteTable, Timer
 from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
 from allsource.cli.deletion import receipt as command
-from allsource.client import AccessDenied, ErasureIncomplete
+from allsource.client import AccessDenied, ErasureIncomplete, InvalidRequest
+from allsource.client.client import read_receipt
+from allsource.cluster.protocol.requests import ReadReceipt
 from allsource.config.load import load_settings
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.queries import find_read
@@ -297,6 +299,23 @@ async def test_only_the_read_models_that_can_have_read_the_namespace_count(teams
     assert len(remaining(receipt)) == 3
     assert "crm" not in json.dumps(receipt)
     assert len(remaining(await teams.receipt("operator"))) == 4
+
+
+async def test_an_erasure_by_label_puts_only_its_own_teams_deleted_events_in_doubt(teams):
+    await catch_up(teams, "crm", "crm-contacts", prefix="crm-")
+    async with teams.client_of("crm") as client:
+        await client.truncate("crm-1", 2)
+    await teams.erase("shop")
+    assert (await teams.receipt("crm"))["complete"]
+    assert (await teams.receipt("operator"))["complete"]
+    (copy,) = [copy for copy in (await teams.erase("crm"))["copies"] if not copy["clear"]]
+    name = copy["next_step"].partition("--destroyed ")[2].split()[0]
+    async with teams.client_of("shop") as client:
+        with pytest.raises(InvalidRequest):
+            await read_receipt(client, ReadReceipt(destroyed=(name,)))
+    assert (await teams.receipt("crm", "receipt", "--destroyed", name))["complete"]
+    await teams.erase("shop")
+    assert (await teams.receipt("crm"))["complete"]
 
 
 async def test_a_user_with_all_grants_does_not_make_another_teams_groups_count(opened):
