@@ -1,9 +1,9 @@
 """Keeps records away from members that cannot store their log format.
 
-A member lacks a format if a later release adds one, or if its PostgreSQL schema still waits for its owner's
-migration. Such a member blocks the features of that format. Once a store has a record of the format, such
-a node is refused instead. What each member could store at its newest known start is kept, so a member that
-is down blocks nothing if it had the format before it stopped.
+A member lacks a format if a later release adds one, or if it runs the previous release on a PostgreSQL
+schema that waits for its owner's migration. Such a member blocks the features of that format. Once a store
+has a record of the format, such a node is refused instead. What each member could store at its newest known
+start is kept, so a member that is down blocks nothing if it had the format before it stopped.
 """
 
 from __future__ import annotations

@@ -38,7 +38,5 @@ _COUNT = f"""
 
 async def deleted_within(store: Store, partition: int, first: int, last: int, prefixes: list[str]) -> int:
     """An upper bound for the deleted events of streams with these prefixes, from `first` to `last`."""
-    if not await store.has_deleted_parts():
-        return last + 1 - first
     ((count,),) = await store.fetch(_COUNT, partition, first, last, prefixes)
     return int(count)

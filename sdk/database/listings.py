@@ -20,10 +20,9 @@ from allsource.storage.model.deletion.deleted_parts import SKIPPED_TYPE, Deleted
 from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of, tag_of
 from allsource.storage.model.timer_state.past_timers import remembers_timers
 from allsource.storage.model.timer_state.timer_records import timers_in
-from allsource.storage.postgres.deleting import HAS_TYPES
 from allsource.storage.postgres.reading import LAST_POSITION
 from allsource.storage.postgres.searching import PAGE_BYTES
-from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
+from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of
 from allsource.storage.postgres.timers import timers_set_with
 
 PARTS_MAX = 1000
@@ -57,7 +56,7 @@ _DELETED = f"""
     ORDER BY position LIMIT {PARTS_MAX}
 """
 _WITH_ID = f"""
-    SELECT {EVENT_COLUMNS}, {{labels}} FROM (
+    SELECT {EVENT_COLUMNS}, labels FROM (
         (SELECT * FROM events WHERE partition_id = $1 AND position BETWEEN $3 AND $4
             AND uuid_send(id) = uuid_send($2) ORDER BY position DESC)
         UNION ALL
@@ -70,31 +69,24 @@ async def timers_page(store: Store, read: ReadTimers) -> TimersPage:
     """The table has only each stream's newest record. If one is newer than `at_position`, the page is as of
     a later position, and says so. The partition's newest timestamp takes the place of a log index."""
     partition = read.partition
-
-    async def page(has_timers: bool) -> TimersPage:
-        if not has_timers:
-            ((end, newest_us),) = await store.fetch(_END, partition)
-            return TimersPage(partition, _position(read, end, None, []), (), "", (), newest_us)
-        if read.set_with:
-            found = await timers_set_with(store.fetch, partition, read.stream, read.set_with)
-            ((end, _),) = await store.fetch(_END, partition)
-            return TimersPage(partition, end, ((read.stream, tuple(found)),), "")
-        names, next_after = ([read.stream], "") if read.stream else await _timer_streams(store, read)
-        rows = await store.fetch(_TIMERS, partition, names, read.at_position)
-        end, newest_us, next_append = rows[0][:3]
-        rows = [row for row in rows if row["record"] is not None]
-        records = [(timers_in(row["record"]), row["changed_us"]) for row in rows]
-        pending = [(timers.stream, timers.pending) for timers, _ in records if timers.pending]
-        after = read.fired_after
-        fired = [
-            (timers, changed_us)
-            for timers, changed_us in records
-            if after is not None and changed_us > after and (after or remembers_timers(timers))
-        ]
-        position = _position(read, end, next_append, [row[-1] for row in rows])
-        return TimersPage(partition, position, tuple(pending), next_after).with_remembered(fired, newest_us)
-
-    return await store.with_labels(page)
+    if read.set_with:
+        found = await timers_set_with(store.fetch, partition, read.stream, read.set_with)
+        ((end, _),) = await store.fetch(_END, partition)
+        return TimersPage(partition, end, ((read.stream, tuple(found)),), "")
+    names, next_after = ([read.stream], "") if read.stream else await _timer_streams(store, read)
+    rows = await store.fetch(_TIMERS, partition, names, read.at_position)
+    end, newest_us, next_append = rows[0][:3]
+    rows = [row for row in rows if row["record"] is not None]
+    records = [(timers_in(row["record"]), row["changed_us"]) for row in rows]
+    pending = [(timers.stream, timers.pending) for timers, _ in records if timers.pending]
+    after = read.fired_after
+    fired = [
+        (timers, changed_us)
+        for timers, changed_us in records
+        if after is not None and changed_us > after and (after or remembers_timers(timers))
+    ]
+    position = _position(read, end, next_append, [row[-1] for row in rows])
+    return TimersPage(partition, position, tuple(pending), next_after).with_remembered(fired, newest_us)
 
 
 def _position(read: ReadTimers, end: int, next_append: int | None, appends: list[int]) -> int:
@@ -126,8 +118,6 @@ async def _timer_streams(store: Store, read: ReadTimers) -> tuple[list[str], str
 
 async def deleted_page(store: Store, read: ReadDeleted) -> DeletedPage:
     """The deleted parts whose ids the store still knows."""
-    if not any(has_types for (has_types,) in await store.fetch(HAS_TYPES)):
-        return DeletedPage(read.partition, (), 0)
     number, in_name = ("first_tag_number", f"{{{read.tag}}}") if read.tag else ("position", "")
     rows = await store.fetch(_DELETED.format(number=number), read.partition, read.first, read.last, in_name)
     parts = [
@@ -145,8 +135,6 @@ async def events_with_id(store: Store, read: FindEventId) -> PartitionPage:
     high = min(read.from_position or end, end)
     low = max(1, high + 1 - SCANNED_MAX)
     arguments: list[Any] = [read.partition, UUID(bytes=read.event_id), low, high, not read.from_position]
-    rows = await store.with_labels(
-        lambda has_labels: store.fetch(_WITH_ID.format(labels=labels_column(has_labels)), *arguments)
-    )
+    rows = await store.fetch(_WITH_ID, *arguments)
     slices, labels = packed(list({event.position: event for event in labelled_events_of(rows)}.values()))
     return PartitionPage(read.partition, end, low - 1, False, slices, labels=labels)

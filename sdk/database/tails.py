@@ -6,7 +6,6 @@ It covers only the usual case. Where events are missing, large or many, `pages` 
 from __future__ import annotations
 
 from collections.abc import Collection
-from functools import cache
 from typing import Any, NamedTuple
 
 from allsource.database.pages import packed
@@ -14,33 +13,29 @@ from allsource.database.store import Store
 from allsource.storage.model.events import Event
 from allsource.storage.model.reads.pages import ChunkSlice, PartitionPage, ReadPartition
 from allsource.storage.postgres.moving import MAY_HAVE_MOVED
-from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
+from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of
 
 EVENTS_MAX, BYTES_MAX = 256, 256 << 10
 """What one partition may add to the statement's result."""
-
-
-@cache
-def _statement(has_labels: bool) -> str:
-    return f"""
-        SELECT p.partition_id AS partition, last_position, {MAY_HAVE_MOVED} AS may_have_moved, new.*
-        FROM (SELECT partition_id, last_position, ($1::bigint[])[partition_id + 1] AS seen
-              FROM partitions WHERE partition_id < cardinality($1)) AS p
-        LEFT JOIN LATERAL (
-            SELECT tag, has_data, {EVENT_COLUMNS}, labels FROM (
-                SELECT stream_id, version, partition_id, position, timestamp, id, event_type, encoding,
-                       tag, tag_number, {labels_column(has_labels)} AS labels, has_data,
-                       CASE WHEN has_data THEN data ELSE '' END AS data,
-                       CASE WHEN has_data THEN metadata_bytes ELSE '' END AS metadata_bytes
-                FROM events, LATERAL (
-                    SELECT stream_id ^@ ANY ($2::text[])
-                       AND (cardinality($3::text[]) = 0 OR event_type = ANY ($3))
-                       AND (octet_length(data) + octet_length(metadata_bytes)) * (last_position - seen)
-                           <= {BYTES_MAX} AS has_data) AS selected
-                WHERE last_position - seen BETWEEN 1 AND {EVENTS_MAX}
-                  AND partition_id = p.partition_id AND position > seen AND position <= last_position
-                ORDER BY position) AS tail OFFSET 0) AS new ON true
-    """
+_TAILS = f"""
+    SELECT p.partition_id AS partition, last_position, {MAY_HAVE_MOVED} AS may_have_moved, new.*
+    FROM (SELECT partition_id, last_position, ($1::bigint[])[partition_id + 1] AS seen
+          FROM partitions WHERE partition_id < cardinality($1)) AS p
+    LEFT JOIN LATERAL (
+        SELECT tag, has_data, {EVENT_COLUMNS}, labels FROM (
+            SELECT stream_id, version, partition_id, position, timestamp, id, event_type, encoding,
+                   tag, tag_number, labels, has_data,
+                   CASE WHEN has_data THEN data ELSE '' END AS data,
+                   CASE WHEN has_data THEN metadata_bytes ELSE '' END AS metadata_bytes
+            FROM events, LATERAL (
+                SELECT stream_id ^@ ANY ($2::text[])
+                   AND (cardinality($3::text[]) = 0 OR event_type = ANY ($3))
+                   AND (octet_length(data) + octet_length(metadata_bytes)) * (last_position - seen)
+                       <= {BYTES_MAX} AS has_data) AS selected
+            WHERE last_position - seen BETWEEN 1 AND {EVENTS_MAX}
+              AND partition_id = p.partition_id AND position > seen AND position <= last_position
+            ORDER BY position) AS tail OFFSET 0) AS new ON true
+"""
 
 
 _EVENT_AT = 5
@@ -70,9 +65,7 @@ async def read_tails(store: Store, seen: dict[int, int], reads: Collection[ReadP
     prefixes = list({prefix for read in reads for prefix in read.prefixes or (read.prefix,)})
     type_lists = {tuple(read.types) for read in reads}
     types = list(set().union(*type_lists)) if all(type_lists) else []
-    rows = await store.with_labels(
-        lambda has_labels: store.fetch(_statement(has_labels), after, prefixes, types)
-    )
+    rows = await store.fetch(_TAILS, after, prefixes, types)
     tails = Tails([0] * len(after), {}, rows[0]["may_have_moved"])
     for row in rows:
         tails.ends[row["partition"]] = row["last_position"]

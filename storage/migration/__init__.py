@@ -32,6 +32,7 @@ What each release stored differently
     0.8         a backup's time by the node's clock        `node.replica.last_backup`
     up to 0.12  timers without the labels of their append  `model.timer_state.timer_labels`
                 groups that have passed over notices       `model.stream_names.groups`
+    up to 0.13  schemas without the tables of deletion     `postgres.migrate` adds them at open
 
     A directory that 0.12 or an earlier release migrated may hold an empty file MIGRATED, which is ignored.
     `tests/releases` opens the stores, backups and exports of every release.

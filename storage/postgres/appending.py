@@ -6,8 +6,8 @@ raises `LostRace`.
 
 The common append (one stream, and nothing else) saves a round trip. One statement takes the lock and
 writes, and the decision is made afterwards from its result. A rejection rolls the write back.
-In a schema with deletions, a trigger refuses that statement if the stream or the event id is deleted. The
-next attempt then decides first.
+A trigger refuses that statement if the stream or the event id is deleted. The next attempt then decides
+first.
 
 The search for a condition's match takes one bounded step under the lock. If that does not reach the tag's
 end, the transaction is rolled back (`LongSearch`), and the search catches up without the lock.
@@ -68,7 +68,6 @@ from allsource.storage.model.timer_state.timer_records import COUNT_MARK, NOWHER
 from allsource.storage.model.times import time_of_append
 from allsource.storage.postgres import deleting, kept_ids, timers
 from allsource.storage.postgres.failures import driver
-from allsource.storage.postgres.migrate import HAS_LABEL_TABLES
 from allsource.storage.postgres.searching import search
 from allsource.storage.postgres.skipping import store_skipped
 from allsource.storage.postgres.stored_errors import remove_from_links
@@ -76,19 +75,13 @@ from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Reco
 
 _LOOK = "SELECT * FROM lock_for_append($1, $2, $3, $4, $5)"
 _APPENDED = f"""
-    SELECT {EVENT_COLUMNS}, {HAS_LABEL_TABLES}, ({deleting.HAS_TYPES}) FROM events
+    SELECT {EVENT_COLUMNS}, labels FROM events
     WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3
-    ORDER BY position
-"""
-_LABELS = """
-    SELECT position, labels FROM events
-    WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3
-      AND labels IS NOT NULL
     ORDER BY position
 """
 _DELETED = """
     SELECT position, stream_id, first_version, event_count, uuid_send(first_id),
-           coalesce(first_tag_number, 0), {types}
+           coalesce(first_tag_number, 0), event_types
     FROM deleted_parts WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3
     ORDER BY position
 """
@@ -176,8 +169,6 @@ class Appending:
     window_start_us: int = 0
     """The time at which the deduplication window begins."""
     decides_first: bool = False
-    has_label_tables: bool = False
-    """Whether the schema is known to have them."""
     checked_to: int = 0
     """The tag number up to which no event matches the condition."""
     history: int = ORIGIN
@@ -210,11 +201,9 @@ class Appending:
         """One step of the condition's search, on a connection or a pool. It advances `checked_to`."""
         condition = self.request.condition
         assert condition is not None
-        if not self.has_label_tables:
-            self.has_label_tables = (await connection.fetch(f"SELECT {HAS_LABEL_TABLES}"))[0][0]
         first = max(condition.after, self.checked_to) + 1
         read = ReadTag(tag_of(self.request.condition_streams()[0]), first, 1, query=condition.query)
-        found = await search(connection, read, has_label_tables=self.has_label_tables)
+        found = await search(connection, read)
         if found.events:
             return Matched(found.events[0].tag_number, 0)
         if not found.next_from:
@@ -399,13 +388,10 @@ class Appending:
         count = sum(part.count for part in self.checked)
         arguments = (self.partition, position, max(count, STREAMS_MAX))
         rows = await connection.fetch(_APPENDED, *arguments) if count else []
-        events, deleted = events_of(row[:-2] for row in rows), []
-        labelled = await connection.fetch(_LABELS, *arguments) if rows and rows[0][-2] else []
-        has_types = rows[0][-1] if rows else await connection.fetchval(deleting.HAS_TYPES)
-        if count and has_types is not None:
-            statement = _DELETED.format(types="event_types" if has_types else "NULL")
-            deleted = await connection.fetch(statement, *arguments)
-        parts, content = _parts(position, events, deleted, {at: tuple(labels) for at, labels in labelled})
+        deleted = await connection.fetch(_DELETED, *arguments) if count else []
+        events = events_of(row[:-1] for row in rows)
+        labels = {row["position"]: tuple(row["labels"]) for row in rows if row["labels"]}
+        parts, content = _parts(position, events, deleted, labels)
         timestamp_us = events[0].timestamp_us if events else newest_us
         return StoredAppend(self.partition, 0, position, tuple(parts), timestamp_us), content
 

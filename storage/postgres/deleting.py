@@ -82,14 +82,11 @@ _ROWS = """ctid = ANY (ARRAY(
         ORDER BY version) AS found))"""
 _DELETE = f"DELETE FROM events WHERE {_ROWS}"
 _TAKEN = f"""
-    SELECT event_type, min(position), max(position), max(timestamp), is_erased, bool_or(has_labels)
-    FROM (SELECT NULL::text[] AS labels) AS absent, LATERAL (
-        SELECT event_type, position, timestamp, NOT ({HAS_CONTENT}) AS is_erased,
-               labels IS NOT NULL AS has_labels
-        FROM events WHERE stream_id = $1 AND version BETWEEN 1 AND $2 ORDER BY version) AS found
+    SELECT event_type, min(position), max(position), max(timestamp), NOT ({HAS_CONTENT}),
+           bool_or(labels IS NOT NULL)
+    FROM (SELECT * FROM events WHERE stream_id = $1 AND version BETWEEN 1 AND $2 ORDER BY version) AS found
     GROUP BY 1, 5 ORDER BY 3
 """
-"""`labels` is the column of `absent` until the first label adds one to `events`."""
 _ERASE = f"""
     UPDATE events SET data = '', metadata_bytes = '', payload = NULL, metadata = NULL, encoding = {JSON}
     WHERE {_ROWS} AND {HAS_CONTENT}
@@ -113,8 +110,7 @@ _DELETED_PARTS = f"""(
      WHERE stream_id = $1 AND version BETWEEN $2 AND $3 AND part_count > 0 ORDER BY version)
     UNION ALL {row_at("events", _PART, "$4", "$5")}) AS parts
 """
-_KEEP_PARTS = f"INSERT INTO deleted_parts SELECT *, $6::bigint FROM {_DELETED_PARTS}"
-_KEEP_PARTS_WITH_TYPES = f"""
+_KEEP_PARTS = f"""
     INSERT INTO deleted_parts
     SELECT *, $6::bigint, ARRAY(
         SELECT event_type FROM events e
@@ -133,11 +129,6 @@ _RENEW_PART = """
         ORDER BY position DESC LIMIT 1)
 """
 """Restarts the window of the part that has this version, if an earlier truncation ended inside it."""
-HAS_TYPES = """
-    SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = parts AND attname = 'event_types')
-    FROM to_regclass('deleted_parts') AS parts WHERE parts IS NOT NULL
-"""
-"""Whether `deleted_parts` has its optional column (`migrate`). NULL if the table does not exist."""
 _KEEP_TAG = """
     INSERT INTO marks AS m
     SELECT partition_id, $3::text, tag_number, 0, position FROM events
@@ -277,9 +268,8 @@ async def remember(connection: Any, change: Change, command: Deletion, now_us: i
     stream, first, last = change.deleted
     if first <= last:
         await connection.execute(_RENEW_PART, stream, first, change.partition, now_us)
-    keep = _KEEP_PARTS_WITH_TYPES if await connection.fetchval(HAS_TYPES) else _KEEP_PARTS
     superseded = 0 if await _keeps_previous(connection, change, command) else change.before.position
-    await connection.execute(keep, stream, first, last, change.partition, superseded, now_us)
+    await connection.execute(_KEEP_PARTS, stream, first, last, change.partition, superseded, now_us)
     if tag := tag_of(stream):
         await connection.execute(_KEEP_TAG, stream, last, TAG_MARKS + tag)
 

@@ -26,7 +26,7 @@ _DELETE = """
     DELETE FROM {0} WHERE ctid = ANY (ARRAY(
         SELECT ctid FROM {0} WHERE partition_id = $1 ORDER BY log_index DESC LIMIT 1000))
 """
-_TABLES = ("log_marks", "log_parts", "log")
+_TABLES = ("log_labels", "log_marks", "log_parts", "log")
 
 
 def partition_of(log_id: int) -> int:
@@ -50,9 +50,8 @@ async def read_log_ids(connection: Any, partitions: int) -> dict[int, int]:
 class Erasing:
     """Deletes dropped logs. It runs on the session's event loop."""
 
-    def __init__(self, connect: Callable[[], Awaitable[Any]], *, has_label_tables: bool) -> None:
+    def __init__(self, connect: Callable[[], Awaitable[Any]]) -> None:
         self._connect = connect
-        self._tables = ("log_labels", *_TABLES) if has_label_tables else _TABLES
         self._over: asyncio.Queue[int] = asyncio.Queue()
 
     def erase(self, log_id: int) -> None:
@@ -84,7 +83,7 @@ class Erasing:
     async def _delete(self, log_id: int) -> None:
         connection = await self._connect()
         try:
-            for table in self._tables:
+            for table in _TABLES:
                 while await connection.execute(_DELETE.format(table), log_id) != "DELETE 0":
                     pass
         finally:

@@ -58,8 +58,8 @@ _TERMS = f"""
     WHERE partition_id = $1 AND opens_term ORDER BY 1
 """
 STORED_FORMAT_MAX = FORMAT_WITH_LABELS + 2
-"""`store.log_format` is 2, plus 1 once the schema has deletions, plus 2 once it has labels. It is 6 once a
-node's log has format 5. A process refuses a schema with a higher number than it knows."""
+"""`store.log_format` is 2, plus 1 once a node's log has deletions, plus 2 once the schema has labels. It is
+6 once a node's log has format 5. A process refuses a schema with a higher number than it knows."""
 HAS_FORMAT_5 = f"log_format = {STORED_FORMAT_MAX}"
 _RAISE_TO_FORMAT_5 = f"UPDATE store SET log_format = {STORED_FORMAT_MAX}"
 HAS_DELETIONS = f"log_format NOT IN ({FORMAT}, {FORMAT_WITH_LABELS})"

@@ -1,33 +1,25 @@
 """Creates or upgrades a schema, and rejects one that belongs to another owner.
 
-Migrations are SQL files, `migrations/NNNN_name.sql`. They are applied in order and recorded in one
-transaction, so a schema is never between versions. An advisory lock makes a second process wait for the
-first. Never change a released file; add a new one. A schema of log format 1 is migrated in the same
-transaction (`migration.format1_schema`).
+Migrations are SQL files, `migrations/NNNN_name.sql`. An open applies all that the schema lacks, in order
+and in one transaction, or it fails. So all other code can rely on the whole schema. An advisory lock makes
+a second process wait for the first. Never change a released file; add a new one. A schema of log format 1
+is migrated in the same transaction (`migration.format1_schema`).
 
-A process refuses a schema with a migration that it does not know, so a new migration prevents a rollback.
-Three changes are applied in other ways:
-
-* `revision.sql` only makes version `REVISED_VERSION` faster. It is optional, and is recorded under a
-  negative number, which does not count as a version.
-* Migration `DELETION_VERSION` waits for the schema's first deletion (`allow_deletions`). It applies the
-  revision first if that is missing.
-* `labels.sql` is not recorded at all. The first label raises `store.log_format`.
+A process refuses a schema that records a migration that it does not know, so a new one prevents a rollback.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import resources
 from typing import Any
 from uuid import uuid4
 
 from allsource.storage.migration import format1_schema
-from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS, FORMAT_WITH_LABELS
+from allsource.storage.migration.progress import Progress
+from allsource.storage.model.entry import FORMAT
 from allsource.storage.model.errors import (
     DirectoryInUse,
     ForeignDirectory,
@@ -38,20 +30,22 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.history import FOUNDED, Fork, Lineage, history_id
 from allsource.storage.model.identity import Identity
 from allsource.storage.postgres import planner_statistics
-from allsource.storage.postgres.deleting import HAS_TYPES
 from allsource.storage.postgres.driver import IS_WRITABLE, is_subscribed, quoted
-from allsource.storage.postgres.failures import driver, explain
-from allsource.storage.postgres.log_tables import RAISE_FORMAT, STORED_FORMAT_MAX, Loader
+from allsource.storage.postgres.failures import driver
+from allsource.storage.postgres.log_tables import STORED_FORMAT_MAX, Loader
 from allsource.storage.postgres.target import Target
 
 REPOSITORY, NODE = "repository", "node"
 SERVER_VERSION_MIN = 14
 LOCK_TIMEOUT_S = 10.0
-"""How long a start waits until the connection of a process that was just killed is gone."""
-REVISED_VERSION = 5
-REVISION = 1
-"""Raise it with every change of `revision.sql`."""
-DELETION_VERSION = 6
+"""How long an open waits for a migration's locks, or for the connection of a killed process to end."""
+_PAUSE_S = 1.5
+"""How long appends run between two attempts to lock the tables."""
+_COLUMNS = {6: "deleted_parts.position", 7: "events.labels", 8: "deleted_parts.event_types"}
+"""These migrations count as applied if their column exists. A logical replica gets a record without its
+migration, and the previous release applies the `_UNRECORDED` ones without a record."""
+_UNRECORDED = (7, 8)
+"""The previous release would refuse a schema that records them."""
 _HISTORY = "history"
 """The row of `meta` that holds a repository's history id, in decimal. A node has its forks in its logs."""
 
@@ -84,11 +78,18 @@ _SCHEMA = """
 """
 _VERSION = "SELECT coalesce(max(version), 0) FROM allsource_migrations"
 _IS_OWNER = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'events'::regclass"
-_ADD_TYPES = "ALTER TABLE deleted_parts ADD COLUMN event_types text[]"
-"""The column is optional, and no migration records it."""
-HAS_LABEL_TABLES = """EXISTS (
-    SELECT FROM pg_attribute WHERE attrelid = 'events'::regclass AND attname = 'labels')"""
-"""Whether `labels.sql` was applied. If not, another process may apply it at any time."""
+_RECORD = "INSERT INTO allsource_migrations (version, name) VALUES ($1, $2) ON CONFLICT DO NOTHING"
+_SETTINGS = "SELECT set_config('allsource.kind', $1, true), set_config('allsource.partitions', $2, true)"
+_STORED_COLUMNS = """
+    SELECT ARRAY(SELECT relname || '.' || attname FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+                 WHERE c.oid IN (to_regclass('events'), to_regclass('deleted_parts')))
+"""
+# The first lock delays no append, and its timeout leaves an autovacuum time to yield. Appends queue behind
+# the second lock, and behind those that a migration takes.
+_LOCK_TABLES = """
+    SET LOCAL lock_timeout = '2s'; LOCK TABLE events, event_streams, store IN SHARE UPDATE EXCLUSIVE MODE;
+    SET LOCAL lock_timeout = '500ms'; LOCK TABLE partitions IN EXCLUSIVE MODE
+"""
 _HAS_FORMAT_COLUMN = """
     SELECT count(*) FROM pg_attribute WHERE attrelid = to_regclass('store') AND attname = 'log_format'
 """
@@ -134,9 +135,10 @@ async def prepare(
 ) -> Identity:
     """Create or upgrade the schema, check its owner, and return its identity.
 
-    Concurrent calls are safe. Raises `FormatTooNew`, `ForeignDirectory`, `Corrupt` or `DirectoryInUse` (a
-    node of log format 1 is running) without changing anything, or `StorageFault` if the server is unusable.
-    With `only_reads`, and on a replica, it leaves out the optional changes.
+    Concurrent calls are safe. Raises `FormatTooNew`, `ForeignDirectory`, `Corrupt`, `DirectoryInUse` (a
+    node of log format 1 is running) or `Overloaded` (other sessions hold the tables) without changing
+    anything, or `StorageFault` if the server is unusable or this session may not apply a missing migration.
+    With `only_reads`, and on a replica, it leaves the planner's statistics as they are.
     """
     await _check_server(connection, target)
     try:
@@ -152,28 +154,24 @@ async def _prepare(
     async with connection.transaction():
         await connection.execute(_LOCK, target.schema)
         await _make_schema(connection, target)
-        log_format = await _log_format(connection, target)
-        if log_format == 1:
-            owner = await connection.fetchrow("SELECT kind, partitions, cluster_id, node_id FROM store")
-            _check_owner(owner, target, wanted)
-            if wanted.kind == NODE:
-                await take_schema(connection, target, lock_timeout_s)
-            progress = await format1_schema.alter_schema(connection, target.description)
-        await connection.execute(f"SET LOCAL allsource.partitions = {wanted.partitions:d}")
-        await _migrate(connection, DELETION_VERSION - 1)
-        if progress is not None:
-            log = Loader(connection, await connection.fetchval("SELECT incarnation FROM store"))
-            await format1_schema.convert_data(connection, progress, log if wanted.kind == NODE else None)
-        identity = await _owner(connection, target, wanted)
+        await connection.execute(_SETTINGS, wanted.kind, str(wanted.partitions))
+        if (log_format := await _log_format(connection, target)) is None:
+            await _create(connection, wanted)
+        owner = await connection.fetchrow("SELECT kind, partitions, cluster_id, node_id FROM store")
+        _check_owner(owner, target, wanted)
+        if missing := await _missing(connection):
+            await _check_may_migrate(connection, target, missing)
+            if log_format == 1:
+                progress = await _convert_format_1(connection, target, wanted, lock_timeout_s)
+            else:
+                await _upgrade(connection, target, missing, lock_timeout_s)
         if not only_reads and await connection.fetchval(
             f"SELECT {IS_WRITABLE} AND NOT {is_subscribed(target)}"
         ):
-            await _revise(connection, target)
             await _stop_statistics(connection, target)
-            await _prepare_for_labels(connection, target)
-            if log_format in (FORMAT_WITH_DELETIONS, FORMAT_WITH_LABELS + 1, STORED_FORMAT_MAX):
-                await update_views(connection, target)
-                await _keep_deleted_types(connection, target)
+        identity = Identity(
+            *await connection.fetchrow("SELECT cluster_id, node_id, replica_id, incarnation FROM store")
+        )
     if progress is not None:
         progress.finish()
     return identity
@@ -210,7 +208,7 @@ async def take_schema(connection: Any, target: Target, timeout_s: float) -> None
 
 
 async def schema_version(connection: Any) -> int:
-    """The newest migration that was applied; 0 if none was."""
+    """The newest migration that is recorded; 0 if none is."""
     if await connection.fetchval("SELECT to_regclass('allsource_migrations')") is None:
         return 0
     return int(await connection.fetchval(_VERSION))
@@ -278,8 +276,8 @@ async def _not_permitted(connection: Any, target: Target, reason: str) -> Storag
     return StorageFault(f"{target.description}: {reason}. {advice}: {sql}", sql=sql)
 
 
-async def _log_format(connection: Any, target: Target) -> int:
-    """The schema's log format. Rejects a schema of a newer version, before anything is changed."""
+async def _log_format(connection: Any, target: Target) -> int | None:
+    """The schema's log format, or None if it is empty. Rejects a schema of a newer version."""
     applied, known = await schema_version(connection), migrations()[-1].version
     if applied > known:
         raise FormatTooNew(
@@ -289,7 +287,7 @@ async def _log_format(connection: Any, target: Target) -> int:
             supported=known,
         )
     if applied == 0:
-        return FORMAT
+        return None
     has_column = await connection.fetchval(_HAS_FORMAT_COLUMN)
     log_format: int | None = await connection.fetchval("SELECT log_format FROM store") if has_column else 1
     if log_format is None:
@@ -304,181 +302,112 @@ async def _log_format(connection: Any, target: Target) -> int:
     return log_format
 
 
-async def allow_deletions(connection: Any, target: Target) -> None:
-    """Apply migration `DELETION_VERSION` in the open transaction, before it takes any other lock."""
-    if await connection.fetchval(_VERSION) >= DELETION_VERSION:
-        return
-    await connection.execute(_LOCK, target.schema)
-    if await connection.fetchval(_VERSION) >= DELETION_VERSION:
-        return
-    if not await connection.fetchval(_IS_OWNER):
-        raise StorageFault(
-            f"{target.description}: the first deletion migrates the schema, which only the owner of its"
-            " tables can do; nothing was removed. Delete once as that role"
-        )
-    # Appends wait for this lock, and this transaction must not keep them waiting for a long query.
-    with _without_retry(target):
-        await connection.execute("SET LOCAL lock_timeout = '2s'; LOCK TABLE partitions IN EXCLUSIVE MODE")
-        if await connection.fetchval("SELECT min(version) FROM allsource_migrations") > -REVISION:
-            await _apply_revision(connection)
-        await _migrate(connection, DELETION_VERSION)
-        await connection.execute(_ADD_TYPES)
-        await connection.execute(RAISE_FORMAT)
+async def _missing(connection: Any) -> list[Migration]:
+    version, columns = await schema_version(connection), await connection.fetchval(_STORED_COLUMNS)
+    return [
+        each
+        for each in migrations()
+        if (_COLUMNS[each.version] not in columns if each.version in _COLUMNS else each.version > version)
+    ]
 
 
-@contextmanager
-def _without_retry(target: Target) -> Iterator[None]:
-    """Raise `Overloaded` for a lock timeout, after which the pool would otherwise wait again."""
-    try:
-        yield
-    except driver().LockNotAvailableError as error:
-        raise explain(error, target) from error
+def _recorded(steps: list[Migration]) -> list[tuple[int, str]]:
+    return [(each.version, each.name) for each in steps if each.version not in _UNRECORDED]
 
 
-async def allow_labels(connection: Any, target: Target) -> None:
-    """Apply `labels.sql` in the open transaction if it is missing, before that takes any other lock."""
-    if await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}"):
-        return
-    if not await connection.fetchval(_IS_OWNER):
-        raise StorageFault(
-            f"{target.description}: the schema has no tables for labels yet, and only the owner of its"
-            " tables can add them; nothing was written. Open it once as that role"
-        )
-    await connection.execute(_LOCK, target.schema)
-    if not await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}"):
-        script = resources.files("allsource.storage.postgres") / "labels.sql"
-        # Appends wait for this transaction, which must not keep them waiting for a long query.
-        await connection.execute("SET LOCAL lock_timeout = '1s'")
-        with _without_retry(target):
-            await connection.execute(script.read_text(encoding="utf-8"))
-        await connection.execute("SET LOCAL lock_timeout = 0")
-
-
-async def _prepare_for_labels(connection: Any, target: Target) -> None:
-    try:
-        async with connection.transaction():  # a savepoint
-            await allow_labels(connection, target)
-    except _postponing(StorageFault) as error:
-        _log.warning(
-            "%s works, but cannot store labels until the owner of its tables opens it (%s)",
-            target.description,
-            "this role is not the owner" if isinstance(error, StorageFault) else error,
-        )
-
-
-async def _keep_deleted_types(connection: Any, target: Target) -> None:
-    """Add the optional column to a schema that has deletions, but lacks it."""
-    if await connection.fetchval(HAS_TYPES) is not False:
-        return
-    try:
-        async with connection.transaction():  # a savepoint
-            await connection.execute(f"SET LOCAL lock_timeout = '1s'; {_ADD_TYPES}")
-    except _postponing() as error:
-        _log.warning(
-            "%s works, but does not compare the types in a retry of deleted events until the owner of its"
-            " tables opens it (%s)",
-            target.description,
-            error,
-        )
-
-
-async def update_views(connection: Any, target: Target) -> bool:
-    """`allow_deletions` for a node, whose log and rows do not need it. Returns whether it succeeded."""
-    try:
-        async with connection.transaction():
-            await allow_deletions(connection, target)
-    except _postponing(StorageFault) as error:
-        _log.warning(
-            "the views of %s count deleted events as missing until the owner of its tables can migrate"
-            " it (%s)",
-            target.description,
-            "this role is not the owner" if isinstance(error, StorageFault) else error,
-        )
-        return False
-    return True
-
-
-def _postponing(*more: type[Exception]) -> tuple[type[Exception], ...]:
-    """The errors that postpone an optional change."""
-    asyncpg = driver()
-    return (
-        asyncpg.InsufficientPrivilegeError,
-        asyncpg.ReadOnlySQLTransactionError,
-        asyncpg.LockNotAvailableError,
-        asyncpg.DeadlockDetectedError,
-        Overloaded,
-        *more,
-    )
-
-
-async def _migrate(connection: Any, last: int) -> None:
-    applied = await schema_version(connection)
-    if applied == 0:
-        await connection.execute(_TABLE)
-    for migration in migrations()[applied:last]:
+async def _apply(connection: Any, steps: list[Migration]) -> None:
+    for migration in steps:
         await connection.execute(migration.sql)
-        await connection.execute(
-            "INSERT INTO allsource_migrations (version, name) VALUES ($1, $2)",
-            migration.version,
-            migration.name,
-        )
+    await connection.executemany(_RECORD, _recorded(steps))
 
 
-async def _revise(connection: Any, target: Target) -> None:
-    """Apply `revision.sql` if it is due, unless this session may not, or a table is in use for long."""
-    lowest, highest = await connection.fetchrow(
-        "SELECT min(version), max(version) FROM allsource_migrations"
+async def _create(connection: Any, wanted: SchemaOwner) -> None:
+    await connection.execute(_TABLE)
+    await _apply(connection, migrations())
+    await connection.execute(
+        "INSERT INTO store (log_format, kind, partitions, cluster_id, node_id, replica_id)"
+        " VALUES ($1, $2, $3, $4, $5, $6)",
+        FORMAT,
+        wanted.kind,
+        wanted.partitions,
+        wanted.cluster_id,
+        wanted.node_id,
+        uuid4().hex,
     )
-    if highest != REVISED_VERSION or lowest <= -REVISION:
-        return
-    try:
-        async with connection.transaction():  # a savepoint
-            await connection.execute("SET LOCAL lock_timeout = '1s'")
-            await _apply_revision(connection)
-    except _postponing() as error:
-        _log.warning(
-            "%s works, but keeps slower lookups until the owner of its tables opens it (%s)",
-            target.description,
-            error,
-        )
+    if wanted.kind == REPOSITORY:
+        history = b"%d" % history_id(uuid4().bytes)
+        await connection.execute("INSERT INTO meta VALUES ($1, $2)", _HISTORY, history)
+
+
+async def _check_may_migrate(connection: Any, target: Target, missing: list[Migration]) -> None:
+    version = await schema_version(connection)
+    if not await connection.fetchval(f"SELECT {IS_WRITABLE}"):
+        raise _needs_migration(target, "this session is read-only, or its server is a standby")
+    if not await connection.fetchval(_IS_OWNER):
+        raise _needs_migration(target, "this role does not own its tables")
+    # A record of its own would collide with the one that arrives, and stop the replication.
+    adds_record = any(number > version for number, _ in _recorded(missing))
+    if adds_record and await connection.fetchval(f"SELECT {is_subscribed(target)}"):
+        raise _needs_migration(target, "it is a logical replica, whose publisher must be migrated first")
+
+
+def _needs_migration(target: Target, obstacle: str) -> StorageFault:
+    return StorageFault(
+        f"{target.description} needs a migration, but {obstacle}; nothing was changed. Open it once as the"
+        " owner of its tables, on the primary server"
+    )
+
+
+async def _upgrade(connection: Any, target: Target, missing: list[Migration], timeout_s: float) -> None:
+    """Apply migrations to a schema that is in use. An attempt that meets a long transaction releases its
+    locks, so that the calls that have queued behind it go on."""
+    asyncpg, loop = driver(), asyncio.get_running_loop()
+    deadline = loop.time() + timeout_s
+    while True:
+        try:
+            async with connection.transaction():  # a savepoint
+                await connection.execute(_LOCK_TABLES)
+                await _apply(connection, missing)
+                await connection.execute("SET LOCAL lock_timeout = 0")
+            return
+        except asyncpg.InsufficientPrivilegeError as error:
+            raise _needs_migration(target, f"this role lacks a privilege ({error})") from error
+        except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError) as error:
+            if loop.time() > deadline:
+                raise Overloaded(
+                    f"{target.description} needs a migration, but a long transaction or a VACUUM holds its"
+                    " tables; nothing was changed. Try again when that has ended"
+                ) from error
+        await asyncio.sleep(_PAUSE_S)
+
+
+async def _convert_format_1(
+    connection: Any, target: Target, wanted: SchemaOwner, lock_timeout_s: float
+) -> Progress:
+    if wanted.kind == NODE:
+        await take_schema(connection, target, lock_timeout_s)
+    progress = await format1_schema.alter_schema(connection, target.description)
+    await _apply(connection, await _missing(connection))
+    log = Loader(connection, await connection.fetchval("SELECT incarnation FROM store"))
+    await format1_schema.convert_data(connection, progress, log if wanted.kind == NODE else None)
+    return progress
 
 
 async def _stop_statistics(connection: Any, target: Target) -> None:
     """Keep content out of the planner's statistics. If that is postponed, a purge has to replace them."""
+    asyncpg = driver()
     try:
         async with connection.transaction():  # a savepoint
             await connection.execute("SET LOCAL lock_timeout = '1s'")
             for table in ("events", "log"):
                 await planner_statistics.stop_collecting(connection, table)
             await connection.execute("SET LOCAL lock_timeout = 0")
-    except _postponing() as error:
+    except (
+        asyncpg.InsufficientPrivilegeError,
+        asyncpg.LockNotAvailableError,
+        asyncpg.DeadlockDetectedError,
+    ) as error:
         _log.info("%s keeps collecting statistics of its events' content (%s)", target.description, error)
-
-
-async def _apply_revision(connection: Any) -> None:
-    script = resources.files("allsource.storage.postgres") / "revision.sql"
-    await connection.execute(script.read_text(encoding="utf-8"))
-    await connection.execute("INSERT INTO allsource_migrations VALUES ($1, 'revision')", -REVISION)
-
-
-async def _owner(connection: Any, target: Target, wanted: SchemaOwner) -> Identity:
-    row = await connection.fetchrow("SELECT * FROM store")
-    if row is None:
-        row = await connection.fetchrow(
-            "INSERT INTO store (log_format, kind, partitions, cluster_id, node_id, replica_id)"
-            " VALUES ($1, $2, $3, $4, $5, $6) RETURNING *",
-            FORMAT,
-            wanted.kind,
-            wanted.partitions,
-            wanted.cluster_id,
-            wanted.node_id,
-            uuid4().hex,
-        )
-        if wanted.kind == REPOSITORY:
-            history = b"%d" % history_id(uuid4().bytes)
-            await connection.execute("INSERT INTO meta VALUES ($1, $2)", _HISTORY, history)
-    _check_owner(row, target, wanted)
-    return Identity(row["cluster_id"], row["node_id"], row["replica_id"], row["incarnation"])
 
 
 async def repository_lineage(connection: Any) -> Lineage:

@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from math import inf
 from typing import Any
 
 from allsource.storage.model.deletion.deletions import record_in
@@ -30,7 +29,6 @@ from allsource.storage.model.errors import Corrupt, Overloaded
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.postgres import deleting, log_tables, purging
 from allsource.storage.postgres.failures import all_errors, driver
-from allsource.storage.postgres.migrate import update_views
 from allsource.storage.postgres.tables import Recording
 from allsource.storage.postgres.target import Target
 
@@ -39,8 +37,6 @@ EVENTS_MAX = 1000
 BYTES_MAX = 4 << 20
 """The approximate size of the events of a transaction and of a statement, uncompressed."""
 RETRY_AFTER_S = 0.5
-MIGRATE_EVERY_S = 60.0
-"""How often deletions try to update the views while that fails."""
 _REMOVE = (
     "DELETE FROM events WHERE partition_id = ANY ($1::integer[])",
     "DELETE FROM event_streams WHERE partition_id = ANY ($1::integer[])",
@@ -78,7 +74,6 @@ class Projection:
     ) -> None:
         """`log_ids` holds the current log id of each partition (`erasing`)."""
         self._target = target
-        self._migrate_at = 0.0
         self._connect = connect
         self._log_ids = log_ids
         self._connection: Any = None
@@ -157,10 +152,6 @@ class Projection:
         entries = await self._next_entries()
         if not entries:
             return False
-        now = asyncio.get_running_loop().time()
-        if now >= self._migrate_at and any(entry.needs_deletions for entry in entries):
-            is_done = await update_views(self._connection, self._target)
-            self._migrate_at = inf if is_done else now + MIGRATE_EVERY_S
         if await _rejection(self._write(entries, jsonb_apart=False)):
             await self._write(entries, jsonb_apart=True)
         self._done.update({entry.partition: entry.index for entry in entries})

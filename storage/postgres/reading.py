@@ -16,7 +16,7 @@ from allsource.storage.model.reads.whole import OBJECT_BYTES
 from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres.deleting import STREAM_STATES, TAG_MARKS
 from allsource.storage.postgres.lookups import last_until
-from allsource.storage.postgres.tables import EVENT_COLUMNS, labels_column
+from allsource.storage.postgres.tables import EVENT_COLUMNS
 
 MERGED_TYPES_MAX = 16
 """A read of up to this many event types merges a page of each type, instead of filtering the partition."""
@@ -123,7 +123,6 @@ def full_page(
     takes_all: bool,
     by_type: bool,
     only_listed: bool,
-    has_labels: bool,
     bytes_max: int | None,
 ) -> str:
     """The statement that returns a read's events up to its limit, however many it must pass over. `by_type`
@@ -138,7 +137,7 @@ def full_page(
         wanted = f"""unnest($6::text[]) AS one_type, LATERAL (
             SELECT * FROM {wanted} AND event_type = ANY (ARRAY[one_type])
             ORDER BY event_type {within.direction}, {page}) AS found"""
-    columns = f"{EVENT_COLUMNS}, {labels_column(has_labels)}"
+    columns = f"{EVENT_COLUMNS}, labels"
     if bytes_max is None:
         return f"SELECT {columns} FROM {wanted} ORDER BY {page}"
     size = f"(octet_length(data) + octet_length(metadata_bytes) + {OBJECT_BYTES})"

@@ -46,7 +46,6 @@ from allsource.storage.postgres.driver import IS_WRITABLE, Fetch
 from allsource.storage.postgres.failures import connection_errors, explain
 from allsource.storage.postgres.leases import Lease, Turn
 from allsource.storage.postgres.lookups import last_until, prefix_end
-from allsource.storage.postgres.migrate import allow_deletions
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.reading import LAST_POSITION
 from allsource.storage.postgres.stored_errors import UNPURGED, StoredErrors
@@ -277,7 +276,6 @@ class Scavenging:
         appending = Appending(partition, request, checked, self._clock_us, checks_links=False)
 
         async def truncate(connection: Any) -> int:
-            await allow_deletions(connection, self._target)
             await connection.execute(f"{LAST_POSITION} FOR NO KEY UPDATE", partition)
             if planned is not None:  # a claim or a reset needs the same lock
                 current = await group_positions.positions(connection.fetch, [partition])

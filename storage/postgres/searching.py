@@ -24,7 +24,7 @@ from allsource.storage.model.reads.finding import FindEvents, Found, Search, mat
 from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres.lookups import last_until
 from allsource.storage.postgres.reading import SOURCES, Source
-from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
+from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of
 
 LOOKUPS_MAX = 8192
 """The most lookups in the index of labels for one page."""
@@ -69,24 +69,23 @@ _NEXT_LABELLED_EVENT = """
             ORDER BY {number} {order} LIMIT 1), {beyond}))
         FROM unnest(item_labels) AS name))
     FROM items"""
-_NO_EVENT = "SELECT NULL::bigint"
 _IN_SCOPE = """(stream_id = ANY ($11::text[]) OR stream_id ^@ ANY ($12::text[])
     OR tag <> '' AND (tag = ANY ($13::text[]) OR tag ^@ ANY ($14::text[])))"""
 
 
-async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Found:
+async def search(connection: Any, read: Search) -> Found:
     """One page of a search. `connection` may also be a pool."""
-    return (await search_all(connection, [read], has_label_tables=has_label_tables))[0]
+    return (await search_all(connection, [read]))[0]
 
 
-async def search_all(connection: Any, reads: Sequence[Search], *, has_label_tables: bool) -> list[Found]:
+async def search_all(connection: Any, reads: Sequence[Search]) -> list[Found]:
     """A page for each read. The reads divide the lookups and the bytes of one page among them, and
     neighbours that differ only in their partition share a statement."""
     lookups, size = LOOKUPS_MAX // len(reads), PAGE_BYTES // len(reads)
     pages: list[Found] = []
     for read, alike in groupby(reads, _without_partition):
         partitions = [_partition_of(each) for each in alike]
-        pages += await _pages(connection, read, partitions, lookups, size, has_label_tables)
+        pages += await _pages(connection, read, partitions, lookups, size)
     return pages
 
 
@@ -99,20 +98,17 @@ def _partition_of(read: Search) -> int:
 
 
 async def _pages(
-    connection: Any, read: Search, partitions: list[int], lookups: int, size: int, has_label_tables: bool
+    connection: Any, read: Search, partitions: list[int], lookups: int, size: int
 ) -> list[Found]:
     query = read.query or (Match(),)
     scope = read.scope if isinstance(read, FindEvents) else None
     lookups = min(lookups, SCOPED_LOOKUPS_MAX) if scope else lookups
     steps = max(1, lookups // max(1, sum(len(item.labels) for item in query)))
     since_us, until_us = (read.since_us, read.until_us) if isinstance(read, FindEvents) else (0, 0)
-    if all(item.labels for item in query):
-        next_number = _NEXT_LABELLED_EVENT if has_label_tables else _NO_EVENT
-    else:
-        next_number = _NEXT_EVENT
+    next_number = _NEXT_LABELLED_EVENT if all(item.labels for item in query) else _NEXT_EVENT
     source, direction = SOURCES["tag" if read.tag else "partition"], _FORWARD if read.forward else _BACKWARD
     rows = await connection.fetch(
-        _statement(source, direction, next_number, labels_column(has_label_tables), bool(scope)),
+        _statement(source, direction, next_number, bool(scope)),
         partitions,
         read.tag,
         json.dumps([item._asdict() for item in query]),
@@ -149,9 +145,7 @@ def _following(read: Search, event: Event) -> int:
 
 
 @cache
-def _statement(
-    source: Source, direction: _Direction, next_number: str, labels: str, is_scoped: bool
-) -> str:
+def _statement(source: Source, direction: _Direction, next_number: str, is_scoped: bool) -> str:
     """The statement for the arguments that `_pages` passes. For each partition, it returns the matching
     events, and the event of the last step if it has used all its steps, or else one empty row."""
     source = Source._make(sql.replace("$1", "wanted.partition") for sql in source)
@@ -175,7 +169,7 @@ def _statement(
         )
         SELECT last, page.* FROM bounds LEFT JOIN (
             SELECT step, sum({size}) OVER (ROWS UNBOUNDED PRECEDING) - ({size}) AS earlier_bytes,
-                   {EVENT_COLUMNS}, {labels}
+                   {EVENT_COLUMNS}, labels
             FROM leap, LATERAL (
                 SELECT * FROM events WHERE {key} AND {number} BETWEEN leap.number AND leap.number
                 ORDER BY {number} LIMIT 1) AS event
@@ -184,7 +178,7 @@ def _statement(
                 AND {size} + encoding > 0
                 AND event_type <> ALL ($4::text[]) AND {_IN_SCOPE if is_scoped else "true"}
                 AND EXISTS (
-                    SELECT FROM items WHERE item_labels <@ coalesce({labels}, '{{}}')
+                    SELECT FROM items WHERE item_labels <@ coalesce(labels, '{{}}')
                     AND (item_types = '{{}}' OR event_type = ANY (item_types))))
             LIMIT $9::bigint) AS page ON earlier_bytes < $10::bigint
         OFFSET 0) AS found

@@ -42,7 +42,7 @@ from allsource.storage.postgres.failures import (
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter, tag_key
 from allsource.storage.postgres.log_copy import LogCopy
 from allsource.storage.postgres.log_tables import HAS_DELETIONS, HAS_FORMAT_5, HAS_LABELS
-from allsource.storage.postgres.migrate import HAS_LABEL_TABLES, LOCK_TIMEOUT_S, SchemaOwner
+from allsource.storage.postgres.migrate import LOCK_TIMEOUT_S, SchemaOwner
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
 from allsource.storage.postgres.target import Target
@@ -82,7 +82,6 @@ class Session:
     has_format_4: bool
     """Likewise for log format 4."""
     has_format_5: bool
-    has_label_tables: bool
     has_dropped: bool
     """Whether a partition's log had ever been dropped by then."""
 
@@ -128,20 +127,15 @@ class Session:
 
     async def _load(self, connection: Any, partitions: int) -> None:
         commits = await connection.fetch("SELECT partition_id, commit_index FROM hard_states")
-        (
-            self.has_deletions,
-            self.has_format_4,
-            self.has_format_5,
-            self.has_label_tables,
-        ) = await connection.fetchrow(
-            f"SELECT {HAS_DELETIONS}, {HAS_LABELS}, {HAS_FORMAT_5}, {HAS_LABEL_TABLES} FROM store"
+        self.has_deletions, self.has_format_4, self.has_format_5 = await connection.fetchrow(
+            f"SELECT {HAS_DELETIONS}, {HAS_LABELS}, {HAS_FORMAT_5} FROM store"
         )
         self._log_ids = await read_log_ids(connection, partitions + 1)
         self.has_dropped = any(log_id != partition for partition, log_id in self._log_ids.items())
         self.projection = Projection(self.target, self._connect, self._log_ids)
         self._log_copy = LogCopy(self._log_ids)
         self.projection.advance(dict(commits))
-        self._erasing = Erasing(self._connect, has_label_tables=self.has_label_tables)
+        self._erasing = Erasing(self._connect)
         await self._erasing.find(connection, self._log_ids)
 
     async def _connect(self) -> Any:

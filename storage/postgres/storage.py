@@ -30,7 +30,6 @@ from typing import Any
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
 from allsource.storage.model.entry import (
     FORMAT_WITH_ARCHIVES,
-    FORMAT_WITH_DELETIONS,
     Entry,
     Part,
     Place,
@@ -141,7 +140,7 @@ class PostgresStorage:
         self.has_deletions = session.has_deletions
         self.has_format_4 = session.has_format_4
         self.has_format_5 = session.has_format_5
-        self.log_format_max = FORMAT_WITH_ARCHIVES if session.has_label_tables else FORMAT_WITH_DELETIONS
+        self.log_format_max = FORMAT_WITH_ARCHIVES
         self._removals = int(self.has_deletions or session.has_dropped)
         """Counts the calls that removed data. An earlier process may have left some in the files."""
         self._log_purged = self._events_purged = 0
@@ -666,8 +665,6 @@ class PostgresStorage:
     def index_rows(self, partition: int, index: Index) -> Iterator[Row]:
         """All rows of one index, for verification."""
         overlay = self._overlay(partition)
-        if index is LABEL_SLICES and not self._session.has_label_tables:
-            return
         last: Row | None = None
         while rows := self._session.query_log(log_indexes.rows, partition, index, overlay.bound, last):
             yield from (row for row in rows if not overlay.is_removed(index, row))

@@ -13,7 +13,6 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import Part, StoredAppend, filler
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.postgres import kept_ids
-from allsource.storage.postgres.deleting import HAS_TYPES
 
 _APPEND_OF_ID = """(
     SELECT append_position FROM {table} WHERE partition_id = $1 AND {indexed} AND {id} BETWEEN w.id AND w.id
@@ -42,8 +41,7 @@ _DELETED_PARTS = f"""
     SELECT position, stream_id, first_version, event_count, uuid_send(first_id),
            coalesce(first_tag_number, 0), deleted_us
     {_ROWS_OF_APPEND.format(table="deleted_parts")}"""
-_WITHOUT_DELETIONS = _PARTS.format(is_kept="false", appends=_KEPT_APPEND, parts=_KEPT_PARTS)
-_WITH_DELETIONS = _PARTS.format(
+_ALL_PARTS = _PARTS.format(
     is_kept=kept_ids.is_kept("$1", "a.first"),
     appends=f"{_KEPT_APPEND}, {_DELETED_APPEND}",
     parts=f"{_KEPT_PARTS} UNION ALL {_DELETED_PARTS}",
@@ -65,10 +63,7 @@ async def ids_page(
 ) -> IdsPage:
     """The response for all ids of the request."""
     ids = [UUID(bytes=each) for each in request.ids]
-    has_deletions = bool(await fetch(HAS_TYPES))
-    rows = await fetch(_WITH_DELETIONS if has_deletions else _WITHOUT_DELETIONS, partition, ids)
-    if not has_deletions and await fetch(HAS_TYPES):  # the first deletion has just created the table
-        rows = await fetch(_WITH_DELETIONS, partition, ids)
+    rows = await fetch(_ALL_PARTS, partition, ids)
     by_id: dict[bytes, StoredAppend] = {}
     for _, group in groupby(rows, itemgetter(0)):
         if (stored := _append_of(partition, list(group), window_start_us, request.keeps_ids)) is not None:
@@ -76,8 +71,7 @@ async def ids_page(
     page = IdsPageBuilder(request, partition)
     for event_id in request.ids:
         page.add(by_id.get(event_id))
-    may_be_kept = request.keeps_ids and has_deletions
-    return page.page(may_be_kept and bool(await fetch(_BEGAN_KEPT, partition, request.stream)))
+    return page.page(request.keeps_ids and bool(await fetch(_BEGAN_KEPT, partition, request.stream)))
 
 
 def _append_of(

@@ -176,13 +176,8 @@ def events_of(rows: Iterable[Iterable[Any]]) -> list[Event]:
     return [make(Event, row) for row in rows]
 
 
-def labels_column(has_label_tables: bool) -> str:
-    """The labels of a row of `events`, also in a schema that lacks the column (`migrate`)."""
-    return "labels" if has_label_tables else "NULL::text[]"
-
-
 def labelled_events_of(rows: Iterable[Sequence[Any]]) -> list[Event]:
-    """The events in rows of `EVENT_COLUMNS` and then `labels_column`."""
+    """The events in rows of `EVENT_COLUMNS` and then `labels`."""
     make = tuple.__new__
     return [
         make(Event, row[:-1]) if row[-1] is None else make(Event, row[:-1]).with_labels(row[-1])

@@ -29,7 +29,7 @@ _WITHOUT_EVENTS = 2
 MAY_FIRE = "has_table_privilege('events', 'INSERT')"
 """Whether this role can append."""
 EVER_USED = f"SELECT {HAS_LABELS} FROM store"
-"""If it is false, the table is empty, or does not exist yet."""
+"""If it is false, the table is empty."""
 _OF_STREAMS = "SELECT record, append_position FROM timers WHERE stream_id = ANY ($1::text[])"
 _WITH_TIME = "SELECT record, append_position, changed_us FROM timers WHERE stream_id = $1"
 _PARTS = f"""

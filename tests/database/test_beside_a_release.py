@@ -1,5 +1,6 @@
 """A process of the previous release and one of today's code use the same database."""
 
+import asyncio
 import sys
 from contextlib import ExitStack, closing
 from subprocess import PIPE, Popen
@@ -7,6 +8,7 @@ from subprocess import PIPE, Popen
 import psycopg
 import pytest
 
+from allsource import open_repository
 from tests.releases.builds import PREVIOUS, PROGRAMS, build_of
 from tests.support.postgres import sql, wait_for
 from tests.waiting import DEADLINE_S
@@ -47,3 +49,35 @@ def test_both_write_the_same_streams_and_share_a_group_through_a_crash(postgres_
     applied = sql(url, "SELECT array_agg(event) FROM public.applied")
     assert sorted(stored) == sorted(applied) == sorted(acknowledged)
     assert sql(url, "SELECT bool_and(health_status = 'HEALTHY') FROM stream_health")
+
+
+APPEND_AND_DELETE = """
+import asyncio, sys
+from allsource import NewEvent, open_repository
+
+async def main():
+    async with open_repository(sys.argv[1]) as running:
+        await running.append("a", NewEvent.json("T"))
+        print(flush=True)
+        sys.stdin.readline()
+        async with open_repository(sys.argv[1]) as restarted:
+            for events in (running, restarted):
+                await events.append("a", NewEvent.json("T"), labels=["x"])
+                await events.delete("a")
+
+asyncio.run(main())
+"""
+
+
+def test_the_previous_release_runs_and_restarts_after_a_migration(postgres_url):
+    command = [*build_of(PREVIOUS).python, "-c", APPEND_AND_DELETE, postgres_url]
+    with ExitStack() as stack:
+        old = stack.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, text=True))
+        stack.callback(old.kill)
+        assert old.stdout.readline()
+        assert sql(postgres_url, "SELECT to_regclass('deleted_parts')") is None
+        asyncio.run(open_repository(postgres_url).migrate())
+        assert sql(postgres_url, "SELECT count(*) FROM deleted_parts") == 0
+        old.stdin.close()
+        assert old.wait(DEADLINE_S) == 0
+    assert sql(postgres_url, "SELECT count(*) FROM deleted_parts WHERE event_types = '{T}'") == 3

@@ -107,6 +107,9 @@ async def test_a_postgres_repository_opens(commit, load_dump):
     before = await fetch(url, "SELECT * FROM report ORDER BY partition_id, position")
     async with open_repository(f"{url}&schema=shop"):
         assert await fetch(url, "SELECT * FROM report ORDER BY partition_id, position") == before
+    await open_repository(f"{url}&schema=fresh").migrate()
+    migrated, fresh = [set(await fetch(url, _CATALOG.format(schema))) for schema in ("shop", "fresh")]
+    assert {name for name, _ in migrated ^ fresh} <= {"events_tag_is_set", "revision"}
     await check_repository(f"{url}&schema=shop", Recorded(commit, "postgres-repository"))
 
 
@@ -391,6 +394,7 @@ _CATALOG = """
     WHERE connamespace = '{0}'::regnamespace AND contype <> 'n'
     UNION ALL SELECT indexname, replace(indexdef, '{0}.', '') FROM pg_indexes WHERE schemaname = '{0}'
     UNION ALL SELECT proname, prosrc FROM pg_proc WHERE pronamespace = '{0}'::regnamespace
+    UNION ALL SELECT tgname, '' FROM pg_trigger WHERE tgrelid = '{0}.events'::regclass AND NOT tgisinternal
     UNION ALL SELECT name, version::text FROM {0}.allsource_migrations
 """
 

@@ -1,5 +1,5 @@
--- Deletion. It is applied only with the schema's first deletion (migrate.py).
--- It changes no existing table, so its duration does not depend on their size.
+-- Deletion, and lookups whose plans do not depend on statistics (lookups.py). It rewrites no table, so its
+-- duration does not depend on their size.
 
 CREATE VIEW stream_states AS
 SELECT s.stream_id,
@@ -167,7 +167,7 @@ DECLARE
     owner regrole := (SELECT relowner FROM pg_class WHERE oid = 'events'::regclass);
     granted record;
 BEGIN
-    IF (SELECT kind FROM store) = 'repository' THEN
+    IF current_setting('allsource.kind') = 'repository' THEN
         CREATE TRIGGER events_respect_deletions BEFORE INSERT ON events
         FOR EACH ROW WHEN (NEW.part_count IS NOT NULL) EXECUTE FUNCTION respect_deletions();
     END IF;
@@ -179,5 +179,83 @@ BEGIN
         EXECUTE format('GRANT %s ON deleted_parts, stream_states TO %s', granted.privilege_type,
                        CASE granted.grantee WHEN 0 THEN 'PUBLIC' ELSE granted.grantee::regrole::text END);
     END LOOP;
+END
+$$;
+
+-- As in 0002_log.sql, but a truncation finds its rows by index. A schema may already have this function
+-- and the index below; `allsource_migrations` then has a row with the version -1.
+CREATE OR REPLACE FUNCTION write_log(
+    writer bigint,
+    cut_partitions integer[], cut_indexes bigint[],
+    partitions integer[], indexes bigint[], terms bigint[], kinds smallint[], positions bigint[],
+    counts integer[], timestamps bigint[], opens boolean[], records bytea[],
+    part_entries integer[], part_ordinals integer[], part_numbers integer[], part_streams text[],
+    part_versions bigint[], part_counts integer[], part_ids bytea[], part_tags text[], part_tag_numbers bigint[],
+    mark_entries integer[], mark_ordinals integer[], mark_names text[], mark_positions bigint[],
+    mark_generations bigint[],
+    hard_partitions integer[], hard_terms bigint[], hard_votes text[], hard_commits bigint[],
+    meta_names text[], meta_values bytea[]
+) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    IF (SELECT incarnation FROM store) <> writer THEN
+        RAISE EXCEPTION 'another process has taken this schema over' USING ERRCODE = 'object_in_use';
+    END IF;
+    FOR cut IN 1 .. cardinality(cut_partitions) LOOP
+        DELETE FROM log WHERE ctid = ANY (ARRAY(
+            SELECT ctid FROM log WHERE partition_id = cut_partitions[cut] AND log_index >= cut_indexes[cut]
+            ORDER BY log_index));
+        DELETE FROM log_parts WHERE ctid = ANY (ARRAY(
+            SELECT ctid FROM log_parts WHERE partition_id = cut_partitions[cut] AND log_index >= cut_indexes[cut]
+            ORDER BY log_index));
+        DELETE FROM log_marks WHERE ctid = ANY (ARRAY(
+            SELECT ctid FROM log_marks WHERE partition_id = cut_partitions[cut] AND log_index >= cut_indexes[cut]
+            ORDER BY log_index));
+    END LOOP;
+    IF cardinality(partitions) > 0 THEN
+        INSERT INTO log
+        SELECT * FROM unnest(
+            partitions, indexes, terms, kinds, positions, counts, timestamps, opens, records);
+    END IF;
+    IF cardinality(part_entries) > 0 THEN
+        INSERT INTO log_parts
+        SELECT partitions[entry], stream, version, event_count, indexes[entry], ordinal, part,
+               timestamps[entry], first_id, tag, tag_number
+        FROM unnest(part_entries, part_ordinals, part_numbers, part_streams, part_versions, part_counts,
+                    part_ids, part_tags, part_tag_numbers)
+             AS p (entry, ordinal, part, stream, version, event_count, first_id, tag, tag_number);
+    END IF;
+    IF cardinality(mark_entries) > 0 THEN
+        INSERT INTO log_marks
+        SELECT partitions[entry], name, indexes[entry], ordinal, position, generation
+        FROM unnest(mark_entries, mark_ordinals, mark_names, mark_positions, mark_generations)
+             AS m (entry, ordinal, name, position, generation);
+    END IF;
+    IF cardinality(hard_partitions) > 0 THEN
+        INSERT INTO hard_states
+        SELECT * FROM unnest(hard_partitions, hard_terms, hard_votes, hard_commits)
+        ON CONFLICT (partition_id) DO UPDATE
+        SET term = excluded.term, vote = excluded.vote, commit_index = excluded.commit_index;
+    END IF;
+    IF cardinality(meta_names) > 0 THEN
+        INSERT INTO meta
+        SELECT * FROM unnest(meta_names, meta_values)
+        ON CONFLICT (name) DO UPDATE SET value = excluded.value;
+    END IF;
+END
+$$;
+
+-- The foreign key of `events` looks a stream up by its id. If ANALYZE found one stream, that lookup scans
+-- all of this index instead of using the primary key. The predicate holds for every row, and restricts the
+-- index to queries that name a partition. A large table is past that risk, and would stay locked for too long.
+DO $$
+BEGIN
+    IF pg_relation_size('event_streams') < 1 << 20
+       AND (SELECT indpred IS NULL FROM pg_index WHERE indexrelid = to_regclass('event_streams_by_partition'))
+    THEN
+        DROP INDEX event_streams_by_partition;
+        CREATE INDEX event_streams_by_partition ON event_streams (partition_id, stream_id)
+        WHERE partition_id IS NOT NULL;
+    END IF;
 END
 $$;

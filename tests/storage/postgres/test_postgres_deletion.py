@@ -16,13 +16,11 @@ from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import GAP, GAP_POSITIONS_MAX, NOOP, make_entry, make_gap
 from allsource.storage.model.errors import (
     EventIdConflict,
-    NotFound,
     StorageFault,
     StreamDeleted,
 )
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.postgres import migrate
 from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
 from allsource.storage.postgres.target import parse_target
 from tests.storage.contract import P
@@ -33,9 +31,7 @@ from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.postgres
 
-FORMAT = "SELECT (log_format, (SELECT max(version) FROM allsource_migrations)) FROM store"
-RELEASED, DELETED = (2, 5), (3, 6)
-"""The results of `FORMAT`."""
+FORMAT = "SELECT log_format FROM store"
 
 
 def event(data=1):
@@ -172,11 +168,10 @@ def test_a_node_keeps_the_released_format_until_it_deletes(postgres_url, storage
     writer.scavenge(ALWAYS)
     storage.purge()
     copied(postgres_url, writer)
-    assert sql(postgres_url, FORMAT) == RELEASED
+    assert sql(postgres_url, FORMAT) == 2
     writer.remove(deletions.deletion(A))
     storage.sync()
-    assert sql(postgres_url, "SELECT log_format FROM store") == 3
-    wait_for(postgres_url, FORMAT, DELETED)
+    assert sql(postgres_url, FORMAT) == 3
 
 
 def test_the_tables_of_a_node_follow_skipped_versions(postgres_url, storage):
@@ -218,7 +213,6 @@ def test_a_node_deletes_without_owning_its_tables(own_url):
         owner.purge()
     finally:
         owner.close()
-    assert sql(role_url, FORMAT) == DELETED
     assert sql(role_url, "SELECT count(*) FROM stream_states, log WHERE deleted") > 0
 
 
@@ -254,30 +248,11 @@ def test_a_node_writes_and_rewrites_during_purges(postgres_url, storage):
 # -- a repository
 
 
-@pytest.mark.parametrize("is_revised", [False, True])
-async def test_a_repository_keeps_the_released_format_until_it_deletes(
-    postgres_url, is_revised, monkeypatch
-):
-    if not is_revised:
-        monkeypatch.setattr(migrate, "REVISED_VERSION", 0)
-    async with Repository(postgres_url) as events:
-        await events.append("a", event())
-        await events.set_retention([RetentionPolicy("a", max_count=5)])
-        await events.scavenge()
-        with pytest.raises(NotFound):
-            await events.delete("b")
-        assert sql(postgres_url, FORMAT) == RELEASED
-        await events.delete("a")
-    assert sql(postgres_url, FORMAT) == DELETED
-    assert sql(postgres_url, "SELECT min(version) FROM allsource_migrations") == -migrate.REVISION
-
-
-async def test_the_first_deletion_needs_the_owner(own_url):
-    async with Repository(own_url) as owner, Repository(role_for(own_url)) as events:
+async def test_a_role_deletes_from_a_migrated_schema_without_owning_it(own_url):
+    await Repository(own_url).migrate()
+    async with Repository(role_for(own_url)) as events:
         await events.append("a", [event(), event(), event()])
-        with pytest.raises(StorageFault, match="owner"):
-            await events.truncate("a", 2)
-        await owner.truncate("a", 2)
+        await events.erase("a", [1])
         await events.truncate("a", 3)
         await events.append("a", event())
         assert [one.version for one in await events.read_stream("a")] == [3, 4]
@@ -334,14 +309,12 @@ async def test_ids_and_superseded_records_stay_for_the_window(postgres_url):
         assert (await events.append("a{t}", sent[:2])).streams[0].first_version == 3
 
 
-async def test_a_schema_without_the_types_of_deleted_parts_works_and_gets_them(postgres_url):
+async def test_a_retry_is_compared_with_the_types_of_deleted_events_if_they_are_known(postgres_url):
     old, new = NewEvent.json("Old"), NewEvent.json("New")
     async with Repository(postgres_url) as events:
-        await events.append("first", event(0))
-        await events.delete("first")
-        sql(postgres_url, "ALTER TABLE deleted_parts DROP COLUMN event_types")  # as 74fe1e89 leaves it
         await events.append("s", old)
         await events.delete("s")
+    sql(postgres_url, "ALTER TABLE deleted_parts DROP COLUMN event_types")  # as 74fe1e89 leaves it
     async with Repository(postgres_url) as events:
         await events.append("s", new)
         await events.delete("s")

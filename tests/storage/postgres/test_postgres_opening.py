@@ -9,16 +9,18 @@ from typing import Any
 import asyncpg
 import pytest
 
-from allsource.storage.model.errors import InvalidRequest, StorageFault
+from allsource.storage.model.errors import InvalidRequest, Overloaded, StorageFault
 from allsource.storage.model.events import NewEvent
 from allsource.storage.postgres import migrate
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.target import parse_target
+from tests.support.postgres import sql, wait_for
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.postgres
 
-REVISED = f"SELECT count(*) FROM allsource_migrations WHERE version = {-migrate.REVISION}"
+IS_COMPLETE = "SELECT to_regclass('deleted_parts') IS NOT NULL"
 
 
 @pytest.fixture
@@ -42,33 +44,34 @@ async def use(url: str) -> int:
         return len(await events.read_tag("t"))
 
 
-async def use_unrevised(url: str) -> None:
-    """Create the schema as release 103af6a does."""
+async def create_older(url: str) -> None:
+    """Create the schema as the previous release leaves it until its first deletion."""
+    older = [each for each in migrate.migrations() if "delet" not in each.name]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(migrate, "REVISED_VERSION", 0)
-        await use(url)
+        patch.setattr(migrate, "migrations", lambda: older)
+        await PostgresEventStreamRepository(url).migrate()
 
 
-@pytest.mark.parametrize("exists", [False, True], ids=["new", "to be revised"])
+@pytest.mark.parametrize("exists", [False, True], ids=["new", "older"])
 async def test_repositories_open_together(own_url: str, admin: Any, exists: bool) -> None:
     if exists:
-        await use_unrevised(own_url)
-    assert max(await asyncio.gather(*[use(own_url) for _ in range(6)])) == 6 + exists
-    assert await admin.fetchval(REVISED) == 1
+        await create_older(own_url)
+    assert max(await asyncio.gather(*[use(own_url) for _ in range(6)])) == 6
+    assert await admin.fetchval(IS_COMPLETE)
 
 
-@pytest.mark.parametrize("exists", [False, True], ids=["new", "to be revised"])
+@pytest.mark.parametrize("exists", [False, True], ids=["new", "older"])
 async def test_migrate_works_before_and_after_opening(own_url: str, admin: Any, exists: bool) -> None:
     if exists:
-        await use_unrevised(own_url)
+        await create_older(own_url)
     events = PostgresEventStreamRepository(own_url)
     await asyncio.gather(events.migrate(), events.migrate())
-    assert await admin.fetchval(REVISED) == 1
+    assert await admin.fetchval(IS_COMPLETE)
     async with events:
         await events.append("b", NewEvent.json("T"), 0)
         await events.migrate()
         await events.append("b", NewEvent.json("T"), 1)
-    assert await admin.fetchval("SELECT count(*) FROM events") == 2 + exists
+    assert await admin.fetchval("SELECT count(*) FROM events") == 2
 
 
 async def test_a_pool_in_the_place_of_the_address_is_refused(own_url: str) -> None:
@@ -77,20 +80,36 @@ async def test_a_pool_in_the_place_of_the_address_is_refused(own_url: str) -> No
             PostgresEventStreamRepository(pool)
 
 
-@pytest.mark.parametrize("before", ["nothing", "an empty schema", "tables", "unrevised tables"])
+@pytest.mark.parametrize("before", ["nothing", "an empty schema", "tables"])
 async def test_a_role_without_privileges_is_told_the_sql_that_lets_it_in(
     own_url: str, role_url: str, admin: Any, before: str
 ) -> None:
     if before == "an empty schema":
         await admin.execute(f"CREATE SCHEMA {parse_target(own_url).schema}")
-    elif before != "nothing":
-        await (use if before == "tables" else use_unrevised)(own_url)
+    elif before == "tables":
+        await use(own_url)
     with pytest.raises(StorageFault) as refused:
         await use(role_url)
     assert refused.value.details["sql"] in refused.value.message
     await admin.execute(refused.value.details["sql"])
-    assert await use(role_url) == 1 + before.endswith("tables")
-    assert await admin.fetchval(REVISED) == (before != "unrevised tables")
+    assert await use(role_url) == 1 + (before == "tables")
+
+
+async def test_only_the_owner_opens_an_older_schema_and_other_roles_get_its_new_tables(
+    own_url: str, role_url: str, admin: Any
+) -> None:
+    await create_older(own_url)
+    with pytest.raises(StorageFault) as refused:
+        await use(role_url)
+    await admin.execute(refused.value.details["sql"])
+    for url in (role_url, f"{own_url}&options=-cdefault_transaction_read_only%3Don"):
+        with pytest.raises(StorageFault, match="Open it once as the owner"):
+            await use(url)
+    assert not await admin.fetchval(IS_COMPLETE)
+    await PostgresEventStreamRepository(own_url).migrate()
+    async with PostgresEventStreamRepository(role_url) as events:
+        await events.append("a", NewEvent.json("T"))
+        await events.delete("a")
 
 
 async def test_a_role_that_may_only_read_opens_a_repository(
@@ -105,15 +124,37 @@ async def test_a_role_that_may_only_read_opens_a_repository(
         assert len(await events.read_tag("t")) == 1
 
 
-async def test_a_long_query_postpones_the_revision_and_not_the_start(own_url: str, admin: Any) -> None:
-    await use_unrevised(own_url)
-    async with admin.transaction():
-        await admin.execute("SELECT FROM event_streams")
-        assert await use(own_url) == 2
-    assert await admin.fetchval(REVISED) == 0
-    assert await use(own_url) == 3
-    assert await admin.fetchval(REVISED) == 1
-    assert await migrate.schema_version(admin) == migrate.REVISED_VERSION
+async def test_a_migration_that_meets_a_long_query_lets_writers_pass(own_url: str, admin: Any) -> None:
+    await create_older(own_url)
+    target, owner = parse_target(own_url), migrate.SchemaOwner(migrate.REPOSITORY, 32)
+    other = await connect(target)
+    try:
+        async with admin.transaction():
+            await admin.execute("SELECT FROM stream_health")
+            with pytest.raises(Overloaded, match="needs a migration"):
+                await migrate.prepare(other, target, owner, lock_timeout_s=0)
+            opening = asyncio.create_task(migrate.prepare(other, target, owner, lock_timeout_s=DEADLINE_S))
+            is_waiting = (
+                "SELECT count(*) FROM pg_locks WHERE relation = 'stream_health'::regclass AND NOT granted"
+            )
+            await asyncio.to_thread(wait_for, own_url, is_waiting, 1)
+            await asyncio.to_thread(sql, own_url, "UPDATE partitions SET last_position = last_position")
+            assert not opening.done()
+        await opening
+    finally:
+        await other.close()
+    assert await admin.fetchval(IS_COMPLETE)
+
+
+async def test_a_logical_replica_is_migrated_after_its_publisher(own_url: str, admin: Any) -> None:
+    await create_older(own_url)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(migrate, "is_subscribed", lambda _: "true")
+        with pytest.raises(StorageFault, match="publisher"):
+            await PostgresEventStreamRepository(own_url).migrate()
+        await admin.execute("INSERT INTO allsource_migrations VALUES (6, 'deletion')")  # as replicated
+        await PostgresEventStreamRepository(own_url).migrate()
+    assert await admin.fetchval(IS_COMPLETE)
 
 
 @pytest.mark.parametrize("encoding", ["LATIN1", "SQL_ASCII"])

@@ -240,7 +240,7 @@ async def test_reads_by_label(connection: Any, postgres_url: str) -> None:
     await events.append("z{t}", NewEvent.json("Rare"), labels=["rare"])
 
     def page(read: Search) -> Callable[[], Awaitable[Any]]:
-        return lambda: search(connection, read, has_label_tables=True)
+        return lambda: search(connection, read)
 
     operations: Operations = {}
     for tag, forward in product(("", "t"), (True, False)):

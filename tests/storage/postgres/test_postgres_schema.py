@@ -22,7 +22,6 @@ from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.log_tables import STORED_FORMAT_MAX
 from allsource.storage.postgres.migrate import (
-    DELETION_VERSION,
     NODE,
     REPOSITORY,
     SchemaOwner,
@@ -93,7 +92,7 @@ def test_migrations_are_numbered_without_gaps() -> None:
 async def test_migrations_may_be_run_again(bare: Any, target: Target) -> None:
     assert await schema_version(bare) == 0
     first = await prepare(bare, target, OURS)
-    assert await schema_version(bare) == DELETION_VERSION - 1
+    assert await schema_version(bare) == 6, "the previous release refuses a higher one"
     await bare.execute(STREAM + "('a', 0, 0, 0)")
     assert await prepare(bare, target, OURS) == first
     assert await bare.fetchval("SELECT count(*) FROM event_streams") == 1
@@ -119,7 +118,7 @@ async def test_two_concurrent_processes_create_one_schema(postgres_url: str, tar
 async def test_a_migration_that_fails_leaves_nothing(
     bare: Any, target: Target, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    broken = migrations()[: DELETION_VERSION - 1]
+    broken = migrations()
     broken[-1] = type(broken[-1])(broken[-1].version, "broken", broken[-1].sql + "SELECT 1/0;")
     monkeypatch.setattr("allsource.storage.postgres.migrate.migrations", lambda: broken)
     with pytest.raises(asyncpg.DivisionByZeroError):

@@ -1,5 +1,4 @@
--- Labels and timers. This is not recorded as a migration: the first label or timer raises `store.log_format` instead
--- (migrate.py). It rewrites no table, so its duration does not depend on their size.
+-- Labels and timers. It rewrites no table, so its duration does not depend on their size.
 
 ALTER TABLE events ADD COLUMN labels text[];
 ALTER TABLE events ALTER COLUMN labels SET STATISTICS 0;
