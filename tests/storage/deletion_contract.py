@@ -186,11 +186,8 @@ class DeletionContract:
         monkeypatch.setattr(taking, "STEP_WORK", 1)  # each append takes a step
 
         async def taken() -> set[tuple[Any, ...]]:
-            [record] = (
-                await events.read_stream(
-                    deletions_stream(PARTITION, PARTITION_COUNT), limit=1, backward=True
-                )
-            ).events
+            records = deletions_stream(PARTITION, PARTITION_COUNT)
+            [record] = await events.read_stream(records, limit=1, backward=True)
             found = record_of(record.data, record.metadata)[1].taken or ()
             return {(each.type, each.first, each.last, each.erased, each.deleted_in) for each in found}
 
