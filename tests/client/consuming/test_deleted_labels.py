@@ -121,6 +121,14 @@ async def test_records_that_a_receipt_does_not_examine_count_as_labelled(logins,
             await logins.doubted(wrong)
     assert not await logins.doubted(name)
 
+    await logins.client.erase_by_label(ADA)
+    await logins.model().rebuild()
+    await logins.add([])
+    await logins.delete_oldest()
+    await logins.delete_oldest()
+    await logins.catch_up()
+    assert not await logins.doubted(), "a read model that was rebuilt since needs no records"
+
 
 @pytest.mark.parametrize("options", [[], ["--format", "parquet"]], ids=["lines", "parquet"])
 @on_a_node
