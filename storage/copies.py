@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from time import time
 
 import msgspec
 
@@ -15,8 +16,10 @@ from allsource.storage.model.entry import Configuration
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.history import CONTINUED, Fork, history_id
 from allsource.storage.model.log import PartitionState
+from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.recovery.copies import SITE, SUSPENDING_HISTORY, LastStart, next_start
 from allsource.storage.model.recovery.forced import reconfigured
+from allsource.storage.model.recovery.restores import WAITS_SINCE, retention_waits
 from allsource.storage.reading.timers import pending_count
 
 
@@ -42,21 +45,43 @@ def forks_due(
     storage: Storage, states: Mapping[int, PartitionState], *, counts_mounts: bool
 ) -> dict[int, Fork]:
     """By partition, the fork that must precede the next event, because the store may be an older copy.
-    Without `counts_mounts`, a new mount of the same device is no reason for one."""
-    if not isinstance(storage, HasSite) or (site := storage.site()) is None:
+    It also records what retention and timers must do (rule 132). Without `counts_mounts`, a new mount of
+    the same device is no interruption."""
+    if not isinstance(storage, HasSite) or (found := storage.facts()) is None:
         return {}
     stored = storage.get_meta(SITE)
     last = msgspec.json.decode(stored, type=LastStart) if stored else None
-    site = site if counts_mounts else site._replace(mount="")
-    start = next_start(last, storage.identity.replica_id, site, states, history_id(os.urandom(8)))
-    if start != last:
-        values = {SITE: msgspec.json.encode(start)}
-        for fork in start.forks.values():
-            if fork.cause == CONTINUED and site.is_exact:
-                values[SUSPENDING_HISTORY] = b"%d" % fork.history
-        with suppress(DiskFull):  # the next start finds the same difference
+    if not counts_mounts:
+        found = found._replace(site=found.site._replace(mount=""))
+    history = history_id(os.urandom(8))
+    start, verdict = next_start(last, storage.identity.replica_id, found, states, history)
+    with suppress(DiskFull):  # the next start finds the same difference
+        if start != last:
+            values = {SITE: msgspec.json.encode(start)}
+            copied = [fork.history for fork in start.forks.values() if fork.cause == CONTINUED]
+            if copied and (verdict == "copied" or storage.get_meta(SUSPENDING_HISTORY)):
+                values[SUSPENDING_HISTORY] = b"%d" % copied[0]
+            if verdict == "interrupted" and _may_have_policies(storage, states):
+                values[WAITS_SINCE] = storage.get_meta(WAITS_SINCE) or b"%d" % time()
             storage.put_meta(values)
+        storage.note_start()
     return start.forks
+
+
+def _may_have_policies(storage: Storage, states: Mapping[int, PartitionState]) -> bool:
+    partition = partition_of(POLICY_STREAM, storage.partition_count)
+    with suppress(Corrupt):  # the calls that it affects report it
+        return partition not in states or storage.head(partition, POLICY_STREAM) is not None
+    return True
+
+
+def is_retention_waiting(storage: Storage) -> bool:
+    """Whether retention still waits after an interruption. Ends the wait otherwise."""
+    if since := storage.get_meta(WAITS_SINCE):
+        if retention_waits(since, time()):
+            return True
+        storage.stage_meta({WAITS_SINCE: b""})
+    return False
 
 
 def has_timers(storage: Storage) -> bool:

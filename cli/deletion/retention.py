@@ -1,4 +1,4 @@
-"""`allsource retention`: lists, changes and resumes the retention policies.
+"""`allsource retention`: lists, changes, suspends and resumes the retention policies.
 
 A change is previewed by a dry run over HTTP, or on the database. It is then stored only if nobody has
 changed the policies in between.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import aiohttp
@@ -25,8 +26,12 @@ from allsource.cli.options import (
 )
 from allsource.cli.output import echo_json, echo_table, note, say, to_type
 from allsource.cli.targets import Target, target_options
+from allsource.client.arguments import database_of
 from allsource.cluster.membership.liveness import UP
 from allsource.cluster.sockets.long_requests import CHECK_EVERY_S, while_alive
+from allsource.storage.files.directory import claim_existing
+from allsource.storage.files.durable import explained
+from allsource.storage.files.site import declare_restored
 from allsource.storage.model.cleanup.retention_plan import Effect
 from allsource.storage.model.deletion.retention import (
     SUSPENSION,
@@ -181,6 +186,35 @@ def remove(
     if _change(target, stored, new, [prefix], asks=bool(successor) and not yes, dry_run=dry_run):
         say(f"the policy for {prefix!r} was removed{f'; {SUSPENSION}' if stored.suspended else ''}")
     return 0
+
+
+@retention.command()
+@click.argument("store")
+def suspend(store: str) -> int:
+    """Suspend the policies and the timers of a restored store, before it starts.
+
+    STORE is a data directory, or the postgresql:// address of a database or of a node's schema. Run it
+    after restoring a disk snapshot or a physical backup of PostgreSQL, which look like an outage. In a
+    cluster, run it for every node.
+    """
+    if url := database_of(store):
+        from allsource.cli import database
+
+        run_loop(database.suspend(url))
+    else:
+        _suspend_directory(Path(store.removeprefix("rocksdb://")))
+    say("if the store has policies or timers, they wait for `allsource retention resume`")
+    return 0
+
+
+def _suspend_directory(path: Path) -> None:
+    directory = claim_existing(path)
+    try:
+        if directory.format.checkpoint is None:  # the restore of a checkpoint always suspends
+            with explained(path, "write to"):
+                declare_restored(directory)
+    finally:
+        directory.release()
 
 
 @retention.command()

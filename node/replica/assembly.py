@@ -253,7 +253,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     hung_disks = HungDisks(driver.replica, context.network.send_beat, driver.resign, log)
     clock = _build_clock_watch(base)
     controller = _build_controller(base, states, _build_placement_watch(base, hung_disks, inventory_watch))
-    suspension = Suspension(base.context.storage, base.driver.replica.core, base.service.submit)
+    suspension = Suspension(storage, core, base.service.submit, log)
     retention, timers = _build_retention(base, suspension), _build_timers(base, suspension)
     activity = _build_activity(base, hung_disks)
     moves = MoveWatch(driver.replica, lambda: reconciler.map, inventory_watch.inventory, activity, log)

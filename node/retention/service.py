@@ -366,7 +366,10 @@ class Retention:
         pause_us = PAUSE_US
         try:
             async with self._lock:
-                await self._round()
+                if self._suspension.is_retention_waiting():
+                    self._learn(await self._suspension.policies())
+                else:
+                    await self._round()
             pause_us = max(PAUSE_US, 3 * self._preparation_us)
             if self._passes:
                 pause_us = 0

@@ -1,48 +1,66 @@
 """Suspends retention and timers after a loss that only this node knows of (rule 132): its data directory
 is a copy, or `unsafe-recover` has run on it.
 
-A copy matters only if this node starts a history from it. One that follows its peers has lost nothing.
+A copy matters only if this node starts a history from it. One that follows its peers has lost nothing, and
+forgets that it was a copy.
 """
 
 from __future__ import annotations
 
 import asyncio
 
+from structlog.typing import FilteringBoundLogger
+
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.node.requests.internal import SubmitSystem, call
 from allsource.node.retention.policies import read_policies
-from allsource.storage.copies import has_timers
+from allsource.storage.copies import has_timers, is_retention_waiting
 from allsource.storage.interface import Storage
 from allsource.storage.model.appends.append import policy_request
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY
+from allsource.storage.model.recovery.restores import WAITING, WAITS_SINCE, must_suspend
 
 
 class Suspension:
     """The reader of the policies for a node's retention and timers."""
 
-    def __init__(self, storage: Storage, core: MultiRaft, submit: SubmitSystem) -> None:
+    def __init__(
+        self, storage: Storage, core: MultiRaft, submit: SubmitSystem, log: FilteringBoundLogger
+    ) -> None:
         self._storage, self._core, self._submit = storage, core, submit
+        self._may_wait = bool(storage.get_meta(WAITS_SINCE))
+        if self.is_retention_waiting():
+            log.warning("retention is postponed", reason=WAITING)
         self._history = int(storage.get_meta(SUSPENDING_HISTORY) or 0)
         self._had_timers = self._history != 0 and has_timers(storage)
         self._lock = asyncio.Lock()
 
+    def is_retention_waiting(self) -> bool:
+        """Whether background rounds still wait after an interruption."""
+        self._may_wait = self._may_wait and is_retention_waiting(self._storage)
+        return self._may_wait
+
     def is_due(self) -> bool:
-        """Whether the next `policies` has a suspension to store."""
-        return self._history != 0 and any(
-            fork.history == self._history
-            for partition in self._core.groups
-            for fork in self._core.lineage(partition)
-        )
+        """Whether the next `policies` has a suspension to store. Raises the errors of `put_meta`."""
+        core = self._core
+        if not self._history:
+            return False
+        if any(fork.history == self._history for each in core.groups for fork in core.lineage(each)):
+            return True
+        if all(core.leader_of(each) is not None for each in core.groups):
+            self._storage.put_meta({SUSPENDING_HISTORY: b""})
+            self._history = 0
+        return False
 
     async def policies(self) -> StoredPolicies:
         """The newest policies, after a suspension that is due. Raises the errors of an append."""
         async with self._lock:
             if self.is_due():
                 stored = await read_policies(self._submit)
-                if not stored.suspended and (stored.policies or self._had_timers):
+                if must_suspend(stored, has_timers=self._had_timers):
                     request = policy_request(stored.policies, new_event_id(), stored.version, SUSPENDED)
                     await call(self._submit, request, AppendResult)
                 self._storage.stage_meta({SUSPENDING_HISTORY: b""})

@@ -30,6 +30,7 @@ GUIDES = {
     "outbox": "../guides/outbox.md#held-rows",
     "import": "import.md",
     "move": "../operating/move-to-a-cluster.md",
+    "retention suspend": "../operating/retention.md#after-a-restore",
     "retention resume": "../operating/retention.md#after-a-restore",
     "scavenge": "../operating/scavenging.md",
     "certs": "../operating/tls.md#files",

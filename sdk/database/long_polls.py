@@ -19,6 +19,7 @@ from allsource.storage.model.backoff import BUSY_POLL_S
 from allsource.storage.model.errors import AllsourceError, Rejected
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.reads.pages import PageRead, PartitionPage, ReadPartition, start_of
+from allsource.storage.postgres.restores import on_same_tables
 from allsource.storage.reading.filters import Filter
 
 PASSED_OVER_S = 1.0
@@ -116,7 +117,7 @@ class LongPolls:
         return outcome
 
     async def _read_ends(self, partitions: list[int]) -> list[int]:
-        self._ends = [end for (end,) in await self._store.fetch(_ENDS, len(self._ends))]
+        self._ends = [end for (end,) in await self._store.fetch(on_same_tables(_ENDS), len(self._ends))]
         return [self._ends[partition] for partition in partitions]
 
     def _hinted(self, count: int) -> None:

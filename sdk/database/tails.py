@@ -13,6 +13,7 @@ from allsource.database.store import Store
 from allsource.storage.model.events import Event
 from allsource.storage.model.reads.pages import ChunkSlice, PartitionPage, ReadPartition
 from allsource.storage.postgres.moving import MAY_HAVE_MOVED
+from allsource.storage.postgres.restores import on_same_tables
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of
 
 EVENTS_MAX, BYTES_MAX = 256, 256 << 10
@@ -65,7 +66,7 @@ async def read_tails(store: Store, seen: dict[int, int], reads: Collection[ReadP
     prefixes = list({prefix for read in reads for prefix in read.prefixes or (read.prefix,)})
     type_lists = {tuple(read.types) for read in reads}
     types = list(set().union(*type_lists)) if all(type_lists) else []
-    rows = await store.fetch(_TAILS, after, prefixes, types)
+    rows = await store.fetch(on_same_tables(_TAILS), after, prefixes, types)
     tails = Tails([0] * len(after), {}, rows[0]["may_have_moved"])
     for row in rows:
         tails.ends[row["partition"]] = row["last_position"]

@@ -24,7 +24,7 @@ from typing import Self
 from allsource.config.schema import Limits
 from allsource.storage.concurrency.event_loop import has_other_work
 from allsource.storage.concurrency.threads import in_thread
-from allsource.storage.copies import forks_due, has_timers
+from allsource.storage.copies import forks_due, has_timers, is_retention_waiting
 from allsource.storage.embedded.append_order import AppendOrder, PartitionTurns
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.log_writer import LogWriter
@@ -108,6 +108,7 @@ from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.reads.whole import MemoryBound
 from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY
 from allsource.storage.model.recovery.forced import found_history, reconfigured
+from allsource.storage.model.recovery.restores import must_suspend
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
 from allsource.storage.model.timer_state import timer_records
 from allsource.storage.model.timer_state.timer_scan import TimerScan
@@ -240,9 +241,12 @@ class LogRepository(EventStreamRepository):
             self._firing.open(is_needed=storage.has_format_4)
         return self
 
+    async def _is_retention_waiting(self) -> bool:
+        return is_retention_waiting(self._storage)
+
     async def _suspend_after_restore(self) -> None:
         stored = await self._stored_policies()
-        if (stored.policies or has_timers(self._storage)) and not stored.suspended:
+        if must_suspend(stored, has_timers=has_timers(self._storage)):
             await self._suspend(stored)
             _log.warning("%s", SUSPENSION_IN_PYTHON)
 

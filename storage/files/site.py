@@ -1,4 +1,8 @@
-"""Where a data directory's files are. A copy has the contents of its original, but another site."""
+"""Where a data directory's files are. A copy has the contents of its original, but another site.
+
+Older files that are written over a store's own keep their site. The file db/STARTED reveals them: each
+start creates it anew, and writes the file's own time of birth into it.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +13,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from allsource.storage.files.directory import DataDirectory
-from allsource.storage.model.recovery.copies import Site
+from allsource.storage.files.durable import FILE_MODE, write_durably
+from allsource.storage.model.recovery.restores import Site
 
+_STARTED = "STARTED"
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 # From <linux/stat.h> and <fcntl.h>: the flags of statx(2), and its fields `stx_mask`, `stx_btime` and
 # `stx_mnt_id`.
@@ -22,7 +28,8 @@ def site_of(directory: DataDirectory) -> Site:
     """The site of an open store. Raises `OSError`.
 
     SYNCED stands for the files, because it changes with the data: even a tool that skips unchanged files
-    replaces it. The database's lock file is never written, so it changes only if a copy overwrites it.
+    replaces it. The database's lock file is never written, so it changes only if a copy overwrites it,
+    or if its owner or mode is set.
     """
     status, (birth, mount) = directory.synced.stat(), _birth_and_mount(directory.synced)
     # A new file can get the inode number of a deleted one, so that is the last resort.
@@ -33,6 +40,30 @@ def site_of(directory: DataDirectory) -> Site:
     with suppress(FileNotFoundError):
         overwritten = str((directory.database / "LOCK").stat().st_ctime_ns)
     return Site(birth or str(status.st_ino), f"{boot}/{status.st_dev}/{overwritten}", mount, bool(birth))
+
+
+def is_overwritten(directory: DataDirectory) -> bool:
+    """Whether db/STARTED has the content of another file. Raises `OSError`."""
+    path = directory.database / _STARTED
+    try:
+        content = path.read_bytes().strip(b"\0")  # a power cut can leave zeros
+    except FileNotFoundError:
+        return False
+    return content not in (b"", _birth_and_mount(path)[0].encode())
+
+
+def note_start(directory: DataDirectory) -> None:
+    """Create db/STARTED anew. A missing or empty file proves nothing, so it needs no sync, and may fail."""
+    path = directory.database / _STARTED
+    with suppress(OSError):
+        path.unlink(missing_ok=True)
+        path.touch(FILE_MODE)
+        path.write_text(_birth_and_mount(path)[0])
+
+
+def declare_restored(directory: DataDirectory) -> None:
+    """Make the next start treat the files as overwritten. Raises `OSError`."""
+    write_durably(directory.database / _STARTED, b"restored")
 
 
 def file_system_id(path: Path) -> str:

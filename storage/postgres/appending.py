@@ -68,12 +68,17 @@ from allsource.storage.model.timer_state.timer_records import COUNT_MARK, NOWHER
 from allsource.storage.model.times import time_of_append
 from allsource.storage.postgres import deleting, kept_ids, timers
 from allsource.storage.postgres.failures import driver
+from allsource.storage.postgres.restores import SAME_TABLES
 from allsource.storage.postgres.searching import search
 from allsource.storage.postgres.skipping import store_skipped
 from allsource.storage.postgres.stored_errors import remove_from_links
 from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of, rows_of
 
-_LOOK = "SELECT * FROM lock_for_append($1, $2, $3, $4, $5)"
+# Naming a table makes the statement wait for a restore's commit before it compares the tables.
+_LOOK = f"""
+    SELECT * FROM lock_for_append($1, $2, $3, $4, $5)
+    WHERE NOT EXISTS (SELECT FROM partitions WHERE false) AND {SAME_TABLES}
+"""
 _APPENDED = f"""
     SELECT {EVENT_COLUMNS}, labels FROM events
     WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3

@@ -24,6 +24,8 @@ from allsource.storage.postgres.target import Target
 
 MOVED = "AS001"
 """The SQLSTATE of the guard in `moving`."""
+TABLES_REPLACED = "the tables were replaced"
+"""In the error of `restores.SAME_TABLES`."""
 _TRANSACTION_TIMEOUT = "25P04"
 _POOLER_REFUSALS = ("unsupported startup parameter", "no such database", "password authentication failed")
 """PgBouncer gives all its errors the SQLSTATE of a broken connection."""
@@ -65,7 +67,13 @@ def is_lost(error: BaseException) -> bool:
     # A cancelled statement leaves the connection intact, and an unencodable value was never sent.
     if isinstance(error, (asyncpg.QueryCanceledError, ValueError)):
         return False
-    return isinstance(error, lost) or getattr(error, "sqlstate", "") == _TRANSACTION_TIMEOUT
+    has_timed_out = getattr(error, "sqlstate", "") == _TRANSACTION_TIMEOUT
+    return isinstance(error, lost) or has_timed_out or has_other_tables(error)
+
+
+def has_other_tables(error: BaseException) -> bool:
+    """Whether a statement failed, without effect, because its session has outlasted a restore."""
+    return isinstance(error, driver().InvalidTextRepresentationError) and TABLES_REPLACED in str(error)
 
 
 def is_read_only(error: BaseException) -> bool:
@@ -86,6 +94,8 @@ def is_full(error: BaseException) -> bool:
 
 
 def _reason_of(error: BaseException) -> str:
+    if has_other_tables(error):
+        return TABLES_REPLACED
     return str(error) or (
         "no response in time" if isinstance(error, TimeoutError) else type(error).__name__
     )

@@ -36,6 +36,7 @@ from allsource.storage.postgres import timers
 from allsource.storage.postgres.appending import MARKS_WITHOUT_ROWS, LockedState, has_delay, marks_in
 from allsource.storage.postgres.driver import Fetch
 from allsource.storage.postgres.log_tables import HAS_LABELS
+from allsource.storage.postgres.restores import SAME_TABLES
 from allsource.storage.postgres.tables import rows_of
 
 BYTES_MAX, ROWS_MAX = 64 << 10, 100
@@ -89,6 +90,7 @@ WITH seen AS MATERIALIZED (
          USING (number)
 ){{writes}}
 SELECT number, is_stored, last_position, time_us, version, tag_number, known_position FROM seen
+WHERE {SAME_TABLES}
 """
 _EVENTS = _APPENDS.format(condition="", writes="")
 # The row lock reads the newest version of a record. One that was inserted after the statement's snapshot
@@ -140,7 +142,7 @@ WITH seen AS MATERIALIZED (
         append_position = excluded.append_position
 )
 SELECT number, is_stored, last_position, time_us, mark_positions, mark_generations, mark_append_positions
-FROM seen
+FROM seen WHERE {SAME_TABLES}
 """
 
 

@@ -35,18 +35,20 @@ from allsource.storage.model.history import (
 )
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.recovery.copies import RESTART_FORKS_MAX
+from allsource.storage.model.recovery.restores import Facts, Server, Site, continuity
 from allsource.storage.postgres.driver import IS_WRITABLE, Fetch, is_subscribed, literal, quoted
-from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.lookups import last_until
 from allsource.storage.postgres.migrate import repository_lineage
 from allsource.storage.postgres.restores import (
+    DATABASE,
     STARTED,
     Restore,
-    Witness,
+    facts_of,
+    if_revealed,
+    record_interruption,
     record_restore,
     recorded_restore,
     restore_at,
-    was_in_use,
 )
 from allsource.storage.postgres.target import Target
 
@@ -57,11 +59,8 @@ Intent = Literal["read", "write"]
 """What a connection is for. `read` records no fork."""
 
 _ROW = "forks"
-_DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"
 _RECOVERED = "extract(epoch FROM (pg_stat_get_archiver()).stats_reset)::text"
 _TIMELINE = "left(pg_walfile_name(pg_current_wal_lsn()), 8)"
-_SYSTEM = "(pg_control_system()).system_identifier::text"
-_CATALOG = "(pg_control_system()).catalog_version_no::text"
 _ENDS = """
     SELECT ends
     FROM store, (SELECT ARRAY(SELECT last_position FROM partitions ORDER BY partition_id)) AS p (ends)
@@ -86,15 +85,17 @@ class DataIdentity(msgspec.Struct, frozen=True):
     timeline: str
     """A promotion starts a new one."""
     system: str = ""
-    """The identifier that `initdb` has chosen. Standbys and base backups share it."""
     catalog: str = ""
-    """The version of the system catalogs, which changes with a major release."""
 
-    def is_dump_of(self, earlier: DataIdentity) -> bool:
-        """Whether the data was restored from a dump. Two new servers assign the same object ids to it.
-        `pg_upgrade` also takes the ids to a new server, but to one of another release."""
-        is_new_server = self.system != earlier.system and self.catalog == earlier.catalog
-        return self.tables != earlier.tables or is_new_server
+    @property
+    def facts(self) -> Facts:
+        """Its part that `continuity` compares."""
+        database, _, table = self.tables.partition("/")
+        return Facts(Site(table, self.started), Server(database, self.system, self.catalog))
+
+    def is_copy_of(self, earlier: DataIdentity) -> bool:
+        """Whether there is proof of a restore or a copy since `earlier`."""
+        return continuity(earlier.facts, self.facts) == "copied"
 
     def is_in_place_of(self, earlier: DataIdentity) -> bool:
         """Whether these are known to be the same tables, or a physical copy of them."""
@@ -107,17 +108,6 @@ class DataIdentity(msgspec.Struct, frozen=True):
             and self.recovered == earlier.recovered != ""
             and self.timeline == earlier.timeline
         )
-
-    async def may_be_restore_of(
-        self, earlier: DataIdentity, witness: Witness, connection: Any, *, is_standby: bool = False
-    ) -> bool:
-        """Whether this may be an older copy, even if it has everything that the witness has seen."""
-        if self.is_dump_of(earlier):
-            return True
-        is_upgrade = "" != self.catalog != earlier.catalog != ""
-        if is_standby or is_upgrade or self.continues(earlier) or witness.saw_end_of(earlier.started):
-            return False
-        return not await if_revealed(connection, was_in_use(is_promoted=self.timeline != earlier.timeline))
 
 
 class RecordedFork(msgspec.Struct, frozen=True):
@@ -182,7 +172,7 @@ class Histories(NamedTuple):
         )
 
 
-async def load_histories(connection: Any, target: Target, witness: Witness, intent: Intent) -> Histories:
+async def load_histories(connection: Any, target: Target, intent: Intent) -> Histories:
     """Read the histories in the open transaction, and record a fork if one is due. They are valid once the
     transaction has committed."""
     if not await connection.fetchval("SELECT has_table_privilege('meta', 'SELECT')"):
@@ -190,7 +180,7 @@ async def load_histories(connection: Any, target: Target, witness: Witness, inte
         return Histories()
     meta = f"{quoted(target.schema)}.meta"
     record_sql = f"coalesce((SELECT value FROM {meta} WHERE name = '{_ROW}'), '')"
-    tables_sql = f"{_DATABASE} || '/' || {literal(meta)}::regclass::oid"
+    tables_sql = f"{DATABASE} || '/' || {literal(meta)}::regclass::oid"
     may_record_sql = " AND ".join(
         [IS_WRITABLE, *[f"has_table_privilege({literal(meta)}, '{each}')" for each in ("INSERT", "UPDATE")]]
     )
@@ -202,22 +192,19 @@ async def load_histories(connection: Any, target: Target, witness: Witness, inte
     is_final = record is not None and (record.identity.tables, record.identity.started) == (tables, started)
     is_replica, restore = False, None
     if started and not is_final:
-        server = [await if_revealed(connection, sql) for sql in (_RECOVERED, _TIMELINE, _SYSTEM, _CATALOG)]
-        identity = DataIdentity(tables, started, *server)
+        _, system, catalog = (await facts_of(connection)).server
+        recovered, timeline = [await if_revealed(connection, sql) for sql in (_RECOVERED, _TIMELINE)]
+        identity = DataIdentity(tables, started, recovered, timeline, system, catalog)
         has_switched = record is not None and identity.is_in_place_of(record.identity)
         if has_subscription and not has_switched:
             is_replica = True
         elif may_record and intent != "read":
-            stored = await _replace(stored, identity, witness, connection, target)
+            stored = await _replace(stored, identity, connection, target)
             record, is_final = _decode(stored, target), True
-        elif record and await identity.may_be_restore_of(
-            record.identity, witness, connection, is_standby=not identity.timeline
-        ):
+        elif record and identity.is_copy_of(record.identity):
             restore = await restore_at(connection, await _ends(connection, target))
         if intent == "read":
             await _ends(connection, target)
-    if is_final and may_record:
-        await _compare_with(witness, record, connection, target)
     restore = restore or await recorded_restore(connection)
     condition = f"encode(sha256({record_sql}), 'hex') = '{sha256(stored).hexdigest()}'"
     if is_final:
@@ -231,28 +218,17 @@ async def load_histories(connection: Any, target: Target, witness: Witness, inte
     return Histories(founding, record.forks if record else (), condition, is_final, is_replica, restore)
 
 
-async def _replace(
-    stored: bytes, identity: DataIdentity, witness: Witness, connection: Any, target: Target
-) -> bytes:
+async def _replace(stored: bytes, identity: DataIdentity, connection: Any, target: Target) -> bytes:
     """Record a new identity unless another process is first, and return the record that is stored."""
     record, ends = _decode(stored, target), await _ends(connection, target)
     updated = msgspec.json.encode(_updated(record, identity, history_id(uuid4().bytes), ends))
     stored = await connection.fetchval(_REPLACE, stored, updated)
-    if (
-        record
-        and stored == updated
-        and await identity.may_be_restore_of(record.identity, witness, connection)
-    ):
-        await record_restore(connection, ends)
+    if record and stored == updated:
+        if identity.is_copy_of(record.identity):
+            await record_restore(connection, ends)
+        else:
+            await record_interruption(connection)
     return bytes(stored)
-
-
-async def _compare_with(witness: Witness, record: _Record | None, connection: Any, target: Target) -> None:
-    """Record a restore if this process has seen more of an earlier server, whoever was first."""
-    if record is None or not record.forks or witness.started in ("", record.identity.started):
-        return
-    if await witness.misses_commits(connection, record.forks[-1].ends):
-        await record_restore(connection, await _ends(connection, target))
 
 
 async def _ends(connection: Any, target: Target) -> tuple[int, ...]:
@@ -271,7 +247,7 @@ def _updated(
     if is_restart and len(record.forks) >= RESTART_FORKS_MAX:
         return _Record(identity, record.forks)
     history = unused_history(history, {fork.history for fork in record.forks})
-    fork = RecordedFork(history, ends, identity.is_dump_of(record.identity), is_restart=is_restart)
+    fork = RecordedFork(history, ends, identity.is_copy_of(record.identity), is_restart=is_restart)
     return _Record(identity, (*record.forks, fork))
 
 
@@ -280,19 +256,3 @@ def _decode(stored: bytes, target: Target) -> _Record | None:
         return msgspec.json.decode(stored, type=_Record) if stored else None
     except msgspec.DecodeError as error:
         raise Corrupt(f"{target.description}: the row {_ROW!r} of `meta` is unreadable: {error}") from error
-
-
-async def if_revealed(connection: Any, expression: str) -> str:
-    """The value of an expression; empty if a managed server lacks or forbids its function."""
-    asyncpg = driver()
-    await connection.execute("SAVEPOINT probe")
-    try:
-        return await connection.fetchval(f"SELECT {expression}") or ""
-    except (
-        asyncpg.SyntaxOrAccessError,
-        asyncpg.FeatureNotSupportedError,
-        asyncpg.ObjectNotInPrerequisiteStateError,
-        asyncpg.InternalServerError,
-    ):
-        await connection.execute("ROLLBACK TO probe")
-        return ""

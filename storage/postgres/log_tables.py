@@ -25,12 +25,11 @@ from allsource.storage.model.entry import (
 from allsource.storage.model.index_rows import LABEL_SLICES, MARKS, SLICES
 from allsource.storage.model.log import ConfigurationAt, HardState, PartitionState, TermStart, progress_key
 from allsource.storage.model.partition import tag_of
-from allsource.storage.model.recovery.copies import Site
 from allsource.storage.postgres.erasing import partition_of
 from allsource.storage.postgres.overlay import Layer
-from allsource.storage.postgres.restores import STARTED
+from allsource.storage.postgres.restores import SAME_TABLES
 
-WRITE = f"SELECT write_log({', '.join(f'${n}' for n in range(1, 33))})"
+WRITE = f"SELECT write_log({', '.join(f'${n}' for n in range(1, 33))}) WHERE {SAME_TABLES}"
 ROWS_MAX = 1024
 _EVENT_COUNT_MAX = (1 << 31) - 1
 """A gap can have more positions than the column holds. Queries only ask whether an entry has any."""
@@ -297,16 +296,6 @@ async def index_of_position(connection: Any, log_id: int, position: int, bound: 
     """The newest entry with events that begins at or before this position."""
     index: int | None = await connection.fetchval(_POSITION, log_id, position, bound)
     return index
-
-
-async def site(connection: Any) -> Site:
-    """Where the schema is. A dump is restored into new tables, and any other copy needs a new start of the
-    server."""
-    tables, may_ask = await connection.fetchrow(
-        "SELECT 'meta'::regclass::oid::text,"
-        " has_function_privilege('pg_postmaster_start_time()', 'EXECUTE')"
-    )
-    return Site(tables, await connection.fetchval(f"SELECT {STARTED}") if may_ask else "")
 
 
 async def meta(connection: Any, name: str) -> bytes | None:

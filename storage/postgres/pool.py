@@ -35,11 +35,18 @@ from allsource.storage.postgres.driver import (
     tracks_statements,
     watched,
 )
-from allsource.storage.postgres.failures import connection_errors, driver, explain, is_lost, is_read_only
+from allsource.storage.postgres.failures import (
+    connection_errors,
+    driver,
+    explain,
+    has_other_tables,
+    is_lost,
+    is_read_only,
+)
 from allsource.storage.postgres.histories import Histories, Intent, load_histories
 from allsource.storage.postgres.liveness import Liveness, Replaced, connection_class, repeating
 from allsource.storage.postgres.lock_waits import LockWaits
-from allsource.storage.postgres.restores import Witness
+from allsource.storage.postgres.restores import NOTE_TABLES
 from allsource.storage.postgres.target import Target
 
 IDLE_S = 300.0
@@ -99,7 +106,6 @@ class Pool:
         """Whether any connection has led through a pooler."""
         self._names_statements = True
         """False once a connection has led through a pooler that does not track them."""
-        self.witness = Witness()
         self.histories = Histories()
         """Up to date with every call that has returned, and with a transaction whose work has begun."""
         self._opened_in = 0
@@ -127,7 +133,7 @@ class Pool:
             async with connection.transaction(isolation="read_committed"):
                 await connection.execute(set_statement(settings, local=True))
                 await prepare(connection)
-                self._adopt(await load_histories(connection, self._target, self.witness, self._intent))
+                self._adopt(await load_histories(connection, self._target, self._intent))
 
         try:
             await watched(self._target, connection, run())
@@ -174,15 +180,13 @@ class Pool:
 
     async def _load_histories(self, connection: Any) -> Histories:
         await connection.execute(begin_statement({**self._settings, "lock_timeout": "0"}))
-        histories = await load_histories(connection, self._target, self.witness, self._intent)
+        histories = await load_histories(connection, self._target, self._intent)
         await connection.execute("COMMIT")
         self._adopt(histories)
         return histories
 
     def _adopt(self, histories: Histories) -> None:
         before, self.histories = self.histories, histories
-        if histories.is_final and histories.condition != before.condition:
-            self.witness.forget()
         is_restart = any(fork.is_restart for fork in histories.forks[-1:])
         if histories.is_replica and not before.is_replica and self._intent != "read":
             _log.warning(_REPLICA, self._target.description)
@@ -196,7 +200,7 @@ class Pool:
                 self._target,
                 self._settings,
                 writable=self._target.wants_primary,
-                setup=self._session_setup,
+                setup=f"{NOTE_TABLES}; {self._session_setup}",
                 connection_class=connection_class(),
                 # The server enforces the statement timeout. This one covers an unresponsive server.
                 command_timeout=self._statement_timeout_s + RESPONSE_S,
@@ -408,7 +412,7 @@ class Pool:
             try:
                 return await work(connection, lock_timeout_s)
             except connection_errors() as error:
-                if is_lost(error):
+                if is_lost(error) and not has_other_tables(error):
                     raise self._unknown_outcome(error) from error
                 has_met_lock = isinstance(error, driver().LockNotAvailableError)
                 raise

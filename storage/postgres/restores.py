@@ -1,51 +1,94 @@
-"""Notices that a database may have been restored, which suspends retention and timers (rule 132).
+"""The facts by which a schema is told from its copies, and what a repository stores about a restore.
 
-A dump is always a restore, and a clean restart never is. A server that has recovered or was promoted counts
-as restored, unless it was in use until a short outage. A process that stayed open knows that (`Witness`).
-After an outage that no process has survived, the row `in_use` of `meta` shows it.
+`model.recovery.restores` decides from the facts (rule 132). The row `restore` of `meta` records the newest
+restore, in the transaction of its fork (`histories`). The repository then appends the suspension to the
+stream of policies.
 
-The row `restore` of `meta` records the newest one, in the transaction of its fork (`histories`). The
-repository then appends the suspension to the stream of policies.
+A session outlasts the restore of a dump. So it notes its tables when it opens, and the statements that
+append or read events fail on any others. That failure counts as a lost connection (`failures.is_lost`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from time import monotonic
+from functools import lru_cache
 from typing import Any
 
 import msgspec
 
 from allsource.storage.model.deletion.retention import StoredPolicies
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
+from allsource.storage.model.recovery.copies import SITE
+from allsource.storage.model.recovery.restores import (
+    WAITS_SINCE,
+    Facts,
+    Server,
+    Site,
+    must_suspend,
+    retention_waits,
+)
+from allsource.storage.postgres.driver import Fetch
+from allsource.storage.postgres.failures import TABLES_REPLACED, driver
 
-OUTAGE_S_MAX = 600.0
-"""After a longer outage, a witness confirms nothing: others may have continued without it."""
 STARTED = "extract(epoch FROM pg_postmaster_start_time())::text"
-WAL_END = f"""CASE WHEN pg_is_in_recovery() THEN ''
-    ELSE {STARTED} || ' ' || (pg_current_wal_flush_lsn() - '0/0') END"""
-"""What a witness observes: the run of the server, and the end of its durable write-ahead log."""
-_RECOVERED_TO = "pg_last_wal_replay_lsn() - '0/0'"
-_FLUSHED_TO = "pg_current_wal_flush_lsn() - '0/0'"
-CAN_WITNESS = f"concat({STARTED}, {_RECOVERED_TO}, {_FLUSHED_TO})"
-"""It fails on a standby, and on a managed server that lacks or forbids one of the functions."""
-IN_USE_EVERY_S = 120.0
-_IN_USE_S = "(SELECT convert_from(value, 'UTF8')::float8 FROM meta WHERE name = 'in_use')"
-_NOW_S = "extract(epoch FROM now())"
-MARK_IN_USE = f"""
-    INSERT INTO meta SELECT 'in_use', convert_to({_NOW_S}::text, 'UTF8')
-    WHERE abs({_NOW_S} - coalesce({_IN_USE_S}, 0)) > {IN_USE_EVERY_S / 2}
-    ON CONFLICT (name) DO UPDATE SET value = excluded.value
+DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())::text"
+_SYSTEM = "(pg_control_system()).system_identifier::text"
+_CATALOG = "(pg_control_system()).catalog_version_no::text"
+_TABLES = "'meta'::regclass::oid::text"
+
+NOTE_TABLES = "SELECT set_config('allsource.tables', coalesce(to_regclass('meta')::oid, 0)::text, false)"
+SAME_TABLES = f"""(CASE WHEN current_setting('allsource.tables', true) NOT IN ('', {_TABLES})
+    THEN '{TABLES_REPLACED}' ELSE 'true' END)::boolean"""
+"""An SQL condition that is true, or fails if the session has run `NOTE_TABLES` on other tables."""
+
+_NOW_S = "date_part('epoch', now())"
+_BEGIN_WAIT = f"""
+    INSERT INTO meta SELECT '{WAITS_SINCE}', convert_to({_NOW_S}::text, 'UTF8')
+    FROM event_streams WHERE stream_id = '{POLICY_STREAM}'
+    ON CONFLICT (name) DO UPDATE SET value = excluded.value WHERE meta.value = ''
 """
-_IS_PARTIAL_SEGMENT = f"({_RECOVERED_TO}) % pg_size_bytes(current_setting('wal_segment_size')) > 0"
-"""The write-ahead log of a base backup or an archive ends with a whole segment."""
-_HAS_TARGET = """EXISTS (SELECT FROM pg_settings
-    WHERE name ~ '^recovery_target(_time|_lsn|_xid|_name)?$' AND setting <> '')"""
-_MAY_READ_TIMERS = "SELECT coalesce(has_table_privilege(to_regclass('timers'), 'SELECT'), false)"
+_WAIT = f"SELECT value, {_NOW_S} FROM meta WHERE name = '{WAITS_SINCE}' AND value <> ''"
+_END_WAIT = f"UPDATE meta SET value = '' WHERE name = '{WAITS_SINCE}' AND value = $1"
+_MAY_READ = "SELECT coalesce(has_table_privilege(to_regclass($1), 'SELECT'), false)"
 _HAS_TIMERS = "SELECT EXISTS (SELECT FROM timers WHERE queued_us IS NOT NULL)"
 _RECORD = """
     INSERT INTO meta VALUES ('restore', $1) ON CONFLICT (name) DO UPDATE SET value = excluded.value
 """
+_KIND_AND_ENDS = "SELECT kind, ARRAY(SELECT last_position FROM partitions ORDER BY partition_id) FROM store"
+_FORGET_TABLES = f"""
+    UPDATE meta
+    SET value = convert_to(jsonb_set(convert_from(value, 'UTF8')::jsonb, '{{site,0}}', '""')::text, 'UTF8')
+    WHERE name = '{SITE}'
+"""
+
+
+@lru_cache(maxsize=1024)
+def on_same_tables(query: str) -> str:
+    """The query with the condition `SAME_TABLES`."""
+    return f"SELECT * FROM ({query}) AS checked WHERE {SAME_TABLES}"
+
+
+async def facts_of(connection: Any) -> Facts:
+    """Where the schema is. It needs an open transaction."""
+    tables, database = await connection.fetchrow(f"SELECT {_TABLES}, {DATABASE}")
+    started, system, catalog = [await if_revealed(connection, sql) for sql in (STARTED, _SYSTEM, _CATALOG)]
+    return Facts(Site(tables, started), Server(database, system, catalog))
+
+
+async def if_revealed(connection: Any, expression: str) -> str:
+    """The value of an expression; empty if a managed server lacks or forbids its function."""
+    asyncpg = driver()
+    await connection.execute("SAVEPOINT probe")
+    try:
+        return await connection.fetchval(f"SELECT {expression}") or ""
+    except (
+        asyncpg.SyntaxOrAccessError,
+        asyncpg.FeatureNotSupportedError,
+        asyncpg.ObjectNotInPrerequisiteStateError,
+        asyncpg.InternalServerError,
+    ):
+        await connection.execute("ROLLBACK TO probe")
+        return ""
 
 
 class Restore(msgspec.Struct, frozen=True):
@@ -57,57 +100,12 @@ class Restore(msgspec.Struct, frozen=True):
 
     def suspends(self, stored: StoredPolicies, position: int) -> bool:
         """Whether the newest policies, whose event has this position or 0, have yet to be suspended."""
-        has_work = self.has_timers or bool(stored.policies)
-        return has_work and not stored.suspended and position <= self.position
-
-
-class Witness:
-    """How far one process has seen a server get: by its poll for timers, and by its own appends."""
-
-    def __init__(self) -> None:
-        self.started = ""
-        """The run of the server, or empty before the first observation."""
-        self._wal_end = 0
-        self._observed_s = 0.0
-        self.appended = 0, 0
-        """The partition and the last position of this process's newest append."""
-
-    def observe(self, wal_end: str) -> None:
-        """Note a value of `WAL_END`."""
-        if wal_end:
-            started, end = wal_end.split()
-            if started != self.started:
-                self.appended = 0, 0
-            self.started, self._wal_end, self._observed_s = started, int(end), monotonic()
-
-    def forget(self) -> None:
-        """Call it when the process continues on another run of a server."""
-        self.started = ""
-
-    def saw_end_of(self, started: str) -> bool:
-        """Whether it has observed that run of a server until recently."""
-        return self.started == started and monotonic() - self._observed_s < OUTAGE_S_MAX
-
-    async def misses_commits(self, connection: Any, ends: Sequence[int]) -> bool:
-        """Whether the next run of the server lacks what it saw. `ends` are those of the newest fork."""
-        (partition, position), wal_end = self.appended, self._wal_end
-        recovered, flushed = await connection.fetchrow(f"SELECT {_RECOVERED_TO}, {_FLUSHED_TO}")
-        if recovered is None:  # a clean restart, or an older file copy
-            return bool(flushed < wal_end)
-        return bool(recovered < wal_end or ends[partition] < position)
-
-
-def was_in_use(*, is_promoted: bool) -> str:
-    """SQL that is null unless the data was in use until a short outage, and is not from a backup. A
-    standby has started long before its promotion."""
-    outage_s = f"{_NOW_S if is_promoted else f'{STARTED}::float8'} - {_IN_USE_S}"
-    return f"""CASE WHEN {outage_s} < {OUTAGE_S_MAX + 1.5 * IN_USE_EVERY_S}
-        AND coalesce({_IS_PARTIAL_SEGMENT}, true) AND NOT {_HAS_TARGET} THEN 'yes' END"""
+        return position <= self.position and must_suspend(stored, has_timers=self.has_timers)
 
 
 async def restore_at(connection: Any, ends: Sequence[int]) -> Restore:
     """The restore that has left the partitions at these positions."""
-    has_timers = await connection.fetchval(_MAY_READ_TIMERS) and await connection.fetchval(_HAS_TIMERS)
+    has_timers = await connection.fetchval(_MAY_READ, "timers") and await connection.fetchval(_HAS_TIMERS)
     partition = partition_of(POLICY_STREAM, await connection.fetchval("SELECT partitions FROM store"))
     return Restore(ends[partition], has_timers)
 
@@ -121,3 +119,29 @@ async def recorded_restore(connection: Any) -> Restore | None:
     """The newest restore, if there was one."""
     stored = await connection.fetchval("SELECT value FROM meta WHERE name = 'restore'")
     return msgspec.json.decode(stored, type=Restore) if stored else None
+
+
+async def declare_restored(connection: Any) -> str:
+    """Record a restore that has left no proof, and return the kind of the schema. A node learns of it at
+    its next start, from a record that names no tables."""
+    kind, ends = await connection.fetchrow(_KIND_AND_ENDS)
+    if kind == "node":
+        await connection.execute(_FORGET_TABLES)
+    else:
+        await record_restore(connection, ends)
+    return str(kind)
+
+
+async def record_interruption(connection: Any) -> None:
+    """Begin the wait of retention, if the store has ever had policies."""
+    if await connection.fetchval(_MAY_READ, "event_streams"):
+        await connection.execute(_BEGIN_WAIT)
+
+
+async def is_retention_waiting(fetch: Fetch) -> bool:
+    """Whether that wait still lasts. Ends it otherwise."""
+    for since, now_s in await fetch(_WAIT):
+        if retention_waits(since, now_s):
+            return True
+        await fetch(_END_WAIT, since)
+    return False

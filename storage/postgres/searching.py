@@ -24,6 +24,7 @@ from allsource.storage.model.reads.finding import FindEvents, Found, Search, mat
 from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres.lookups import last_until
 from allsource.storage.postgres.reading import SOURCES, Source
+from allsource.storage.postgres.restores import on_same_tables
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of
 
 LOOKUPS_MAX = 8192
@@ -108,7 +109,7 @@ async def _pages(
     next_number = _NEXT_LABELLED_EVENT if all(item.labels for item in query) else _NEXT_EVENT
     source, direction = SOURCES["tag" if read.tag else "partition"], _FORWARD if read.forward else _BACKWARD
     rows = await connection.fetch(
-        _statement(source, direction, next_number, bool(scope)),
+        on_same_tables(_statement(source, direction, next_number, bool(scope))),
         partitions,
         read.tag,
         json.dumps([item._asdict() for item in query]),

@@ -72,7 +72,7 @@ from allsource.storage.model.log import (
 from allsource.storage.model.lookups import until_bytes
 from allsource.storage.model.partition import DELETION_MARKS, PARTITION_COUNT, tag_of
 from allsource.storage.model.recent import Recent
-from allsource.storage.model.recovery.copies import Site
+from allsource.storage.model.recovery.restores import Facts
 from allsource.storage.model.recovery.verification import audit
 from allsource.storage.postgres import log_indexes, log_tables
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
@@ -612,9 +612,12 @@ class PostgresStorage:
 
     # -- metadata, verification and lifecycle
 
-    def site(self) -> Site:
+    def facts(self) -> Facts:
         """See `storage.interface.HasSite`."""
-        return self._session.query(log_tables.site)
+        return self._session.writer.facts
+
+    def note_start(self) -> None:
+        """Do nothing: the server supplies all facts."""
 
     def get_meta(self, key: str) -> bytes | None:
         self._check_open()

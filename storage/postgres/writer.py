@@ -4,7 +4,7 @@ Every sync stores its number in the same transaction as its data. A new connecti
 which proves that the old session and its transaction have ended, and then reads that number. The number
 shows whether an interrupted sync was committed, so repeating a sync does not break RULES.md rule 16. It
 also shows whether the server has lost acknowledged syncs, as an asynchronous standby may have. That, and a
-start of another process in the meantime, are permanent faults.
+start of another process in the meantime, and a copy in the schema's place, are permanent faults.
 
 The checks double as a lease: the server ends the session of a process that has stopped sending them, even
 if a proxy keeps its TCP connection open.
@@ -21,11 +21,13 @@ from typing import Any
 
 from allsource.storage.model.errors import AllsourceError, DirectoryInUse, ForeignDirectory, Unavailable
 from allsource.storage.model.identity import Identity
+from allsource.storage.model.recovery.restores import Facts, continuity
 from allsource.storage.postgres import log_tables
 from allsource.storage.postgres.driver import IS_WRITABLE, SILENCE_S, connect, holds, watched
 from allsource.storage.postgres.failures import all_errors, explain, is_full, is_transient
 from allsource.storage.postgres.migrate import LOCK_HOLDER, SchemaOwner, prepare, take_schema
 from allsource.storage.postgres.overlay import Layer
+from allsource.storage.postgres.restores import NOTE_TABLES, SAME_TABLES, facts_of
 from allsource.storage.postgres.target import Target
 
 CHECK_EVERY_S = 1.0
@@ -45,10 +47,18 @@ _WRITE_NOTHING = "UPDATE store SET incarnation = incarnation"
 """Its commit waits for the disk and for synchronous standbys, which the interrupted commit may not have."""
 
 
+async def _note_facts(connection: Any) -> Facts:
+    async with connection.transaction():
+        await connection.execute(NOTE_TABLES)
+        return await facts_of(connection)
+
+
 class Writer:
     """It runs on the session's event loop; any thread can read `outage`."""
 
     identity: Identity
+    facts: Facts
+    """Where the schema was when it was opened."""
 
     def __init__(self, target: Target, *, fsync: bool, lost: Callable[[], None]) -> None:
         """`lost` is called when the connection is given up."""
@@ -76,6 +86,7 @@ class Writer:
         await take_schema(self.connection, self._target, lock_timeout_s)
         self._backend = tuple(await self.connection.fetchrow(_BACKEND))
         self.identity = identity._replace(incarnation=await self.connection.fetchval(_NEXT_INCARNATION))
+        self.facts = await _note_facts(self.connection)
 
     async def _connect(self) -> Any:
         commit = "on" if self._fsync else "off"
@@ -106,7 +117,8 @@ class Writer:
             with suppress(*all_errors()):
                 async with self._using(CHECK_TIMEOUT_S) as connection:
                     if not await holds(
-                        connection, f"{IS_WRITABLE} AND pg_backend_pid() = {self._backend[0]}"
+                        connection,
+                        f"{IS_WRITABLE} AND pg_backend_pid() = {self._backend[0]} AND {SAME_TABLES}",
                     ):
                         self.disconnect()
 
@@ -157,6 +169,7 @@ class Writer:
             connection = await self._connect()
             async with asyncio.timeout(CHECK_TIMEOUT_S):
                 await self.verify(connection)
+                await self._refuse_copy(connection)
                 # The server may not have noticed yet that the old connection is gone.
                 await connection.execute(_END_BACKEND, self._target.schema, *self._backend)
                 try:
@@ -175,6 +188,14 @@ class Writer:
         finally:
             if connection is not None:
                 connection.terminate()
+
+    async def _refuse_copy(self, connection: Any) -> None:
+        """Only a start can begin the history that a copy needs."""
+        if continuity(self.facts, await _note_facts(connection)) == "copied":
+            self._fault = ForeignDirectory(
+                f"{self._target.description} was replaced with a copy; start the node again", temporary=True
+            )
+            raise self._fault
 
     async def verify(self, connection: Any) -> int:
         """The number of the newest sync in the server behind a new connection. Raises the permanent fault

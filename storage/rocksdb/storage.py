@@ -25,7 +25,7 @@ from allsource.storage.files.directory import CHECKPOINTS, DataDirectory, claim_
 from allsource.storage.files.disk_full import disk_ran_full, means_full
 from allsource.storage.files.durable import explained
 from allsource.storage.files.format import STANDALONE
-from allsource.storage.files.site import site_of
+from allsource.storage.files.site import is_overwritten, note_start, site_of
 from allsource.storage.interface import Refusal
 from allsource.storage.migration.format1_directory import ConvertedCopy, migrated
 from allsource.storage.model.entry import (
@@ -49,7 +49,7 @@ from allsource.storage.model.log import (
     TermStart,
     combined,
 )
-from allsource.storage.model.recovery.copies import Site
+from allsource.storage.model.recovery.restores import Facts
 from allsource.storage.model.recovery.verification import audit
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import BatchBuilder, Tail, dropping
@@ -193,10 +193,16 @@ class RocksStorage(RocksReader):
 
     # -- startup
 
-    def site(self) -> Site | None:
+    def facts(self) -> Facts | None:
         """See `storage.interface.HasSite`."""
+        if self._fault is not None:
+            return None
         with explained(self.path, "use"):
-            return site_of(self._directory) if self._fault is None else None
+            return Facts(site_of(self._directory), is_overwritten=is_overwritten(self._directory))
+
+    def note_start(self) -> None:
+        """See `storage.interface.HasSite`."""
+        note_start(self._directory)
 
     def _check_logs(self, partitions: int) -> list[int]:
         """Look for holes in the logs of a database that was just recovered. Returns the partitions that

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import subprocess
 from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
 
 from allsource import NewEvent, RetentionPolicy, StorageFault, Timer, open_repository
+from allsource.cli.app import run
 from allsource.storage.embedded.stream_repository import feed_of
 from allsource.storage.model.history import CONTINUED, Fork
 from allsource.storage.model.log import PartitionState
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.model.recovery import copies
-from allsource.storage.model.recovery.copies import Site, next_start
+from allsource.storage.model.recovery import copies, restores
+from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY, next_start
+from allsource.storage.model.recovery.restores import Facts, Site
 from tests.support.cursors import check_cursors, cursors, follow, write
 from tests.support.nodes import Nodes, settings_in
 
@@ -51,14 +54,37 @@ def move(directory):
     copy.rename(directory)
 
 
+@pytest.fixture
+def reboot(monkeypatch):
+    """A function after which the machine has started again. All files look like the same ones."""
+    boots = []
+    monkeypatch.setattr("allsource.storage.rocksdb.storage.site_of", lambda _: Site("", str(len(boots))))
+    return lambda: boots.append(None)
+
+
+def timeout(hours):
+    return [Timer("timeout", timedelta(hours=hours), NewEvent.json("TimedOut"))]
+
+
+async def fires(store, stream):
+    await store.append(stream, [], timers=timeout(0))
+    async with asyncio.timeout(60), store.subscribe(stream=stream) as events:
+        return (await anext(aiter(events))).type == "TimedOut"
+
+
+async def until(condition):
+    async with asyncio.timeout(60):
+        while not await condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+
+alone = pytest.mark.parametrize("opened", [0, 1], ids=["embedded", "one node"], indirect=True)
+
+
 @pytest.mark.parametrize("how", ["files", "disk snapshot"])
-async def test_a_cursor_raises_only_if_the_copy_lacks_its_events(opened, tmp_path, monkeypatch, how):
-    data, saved, boot = tmp_path / "data", tmp_path / "saved", tmp_path / "boot"
-    if how == "disk snapshot":  # the files look the same, and the machine has started again
-        monkeypatch.setattr(
-            "allsource.storage.rocksdb.storage.site_of", lambda _: Site("", boot.read_text())
-        )
-        boot.write_text("first")
+async def test_a_cursor_raises_only_if_the_copy_lacks_its_events(opened, tmp_path, request, how):
+    data, saved = tmp_path / "data", tmp_path / "saved"
+    reboot = request.getfixturevalue("reboot") if how == "disk snapshot" else None
     async with opened() as store:
         await write(store.append, "old", 2)
         kept = await cursors(store)
@@ -68,7 +94,10 @@ async def test_a_cursor_raises_only_if_the_copy_lacks_its_events(opened, tmp_pat
         lost = await cursors(store)
     shutil.rmtree(data)
     shutil.copytree(saved, data)
-    boot.write_text("second")
+    if reboot:
+        reboot()
+        for file in data.rglob("STARTED"):
+            file.unlink()
     async with opened() as store:
         await write(store.append, "new", 3)
         await check_cursors(store, kept, lost)
@@ -89,27 +118,105 @@ async def test_a_moved_store_keeps_its_cursors_and_reports_no_loss_of_other_stre
 
 @pytest.mark.parametrize("has_work", [True, False])
 async def test_a_copy_suspends_timers_and_retention_once(opened, tmp_path, has_work):
-    def timeout(hours):
-        return [Timer("timeout", timedelta(hours=hours), NewEvent.json("TimedOut"))]
-
-    async def fires(store, stream):
-        await store.append(stream, [], timers=timeout(0))
-        async with asyncio.timeout(60), store.subscribe(stream=stream) as events:
-            return (await anext(aiter(events))).type == "TimedOut"
-
     async with opened() as store:
         await store.append("order-1", NewEvent.json("Placed"), timers=timeout(1) if has_work else [])
     move(tmp_path / "data")
     async with opened() as store:
         if has_work:
-            async with asyncio.timeout(60):
-                while not await store.is_retention_suspended():  # noqa: ASYNC110
-                    await asyncio.sleep(0.02)
+            await until(store.is_retention_suspended)
             await store.resume_retention()
         assert await fires(store, "order-2")
     async with opened() as store:
         assert await fires(store, "order-3")
         assert not await store.is_retention_suspended()
+
+
+@alone
+async def test_a_copy_over_the_files_suspends_and_a_change_of_their_mode_does_not(opened, tmp_path):
+    def shell(line):
+        subprocess.run(line.split(), cwd=tmp_path, check=True)
+
+    async with opened() as store:
+        await store.append("order-1", NewEvent.json("Placed"), timers=timeout(1))
+    shell("cp -a data saved")
+    shell("chmod -R u+rw data")
+    async with opened() as store:
+        assert await fires(store, "order-2")
+    shell("cp -a saved/. data")
+    async with opened() as store:
+        await until(store.is_retention_suspended)
+
+
+@alone
+async def test_the_command_suspends_a_disk_snapshot(opened, tmp_path):
+    async with opened() as store:
+        await store.append("order-1", NewEvent.json("Placed"), timers=timeout(1))
+        (directory,) = [str(file.parent) for file in tmp_path.rglob("FORMAT")]
+        assert await asyncio.to_thread(run, ["retention", "suspend", directory]) != 0
+    assert await asyncio.to_thread(run, ["retention", "suspend", directory]) == 0
+    async with opened() as store:
+        await until(store.is_retention_suspended)
+        await store.resume_retention()
+    async with opened() as store:
+        assert await fires(store, "order-2")
+
+
+@alone
+async def test_after_a_reboot_timers_fire_and_retention_waits_for_a_while(opened, reboot, monkeypatch):
+    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.01)
+    monkeypatch.setattr("allsource.node.retention.service.PAUSE_US", 10_000)
+    monkeypatch.setattr("allsource.node.retention.service.ROUND_INTERVAL_US", 10_000)
+    refusals = []
+
+    def waits(since, now_s):
+        refusals.append(since)
+        return restores.retention_waits(since, now_s)
+
+    async def has_waited():
+        return len(refusals) > 3
+
+    async def has_expired():
+        return len([event async for event in store.stream("log")]) == 1
+
+    monkeypatch.setattr("allsource.storage.copies.retention_waits", waits)
+    async with opened() as store:
+        await store.set_retention([RetentionPolicy("log", max_count=1)])
+    reboot()
+    async with opened() as store:
+        await store.append("log", [NewEvent.json("T") for _ in range(50)])
+        assert await fires(store, "order-1")
+        refusals.clear()
+        await until(has_waited)
+        assert not await has_expired()
+        monkeypatch.setattr(restores, "RETENTION_WAIT_S", 0)
+        await until(has_expired)
+
+
+async def test_a_moved_node_that_has_followed_its_peers_suspends_nothing_later(tmp_path):
+    nodes = Nodes(settings_in(tmp_path, 3, partitions=2))
+
+    async def is_no_copy():
+        return not nodes.running["n3"].parts.storage.get_meta(SUSPENDING_HISTORY)
+
+    try:
+        await nodes.start()
+        await nodes.ready()
+        async with nodes.client("n1", "n2") as client:
+            await client.append("order-1", NewEvent.json("Placed"), timers=timeout(1))
+            await nodes.stop("n3")
+            move(tmp_path / "n3")
+            await nodes.ready()
+            await nodes.start("n3")
+            await until(is_no_copy)
+        await nodes.stop()
+        await nodes.start("n3", "n2")
+        await nodes.ready()
+        assert await is_no_copy()
+        async with nodes.client("n2", "n3") as client:
+            assert await fires(client, "order-2")
+            assert not await client.is_retention_suspended()
+    finally:
+        await nodes.stop()
 
 
 async def test_a_repository_starts_a_history_only_in_a_copy_and_keeps_its_policies(tmp_path):
@@ -133,7 +240,8 @@ async def test_a_missing_store_is_not_restored(tmp_path):
 
 def test_a_fork_stays_due_until_the_log_grows():
     def start(last, files, last_index):
-        return next_start(last, "r", Site(files, ""), {0: PartitionState(0, last_index=last_index)}, 7)
+        states = {0: PartitionState(0, last_index=last_index)}
+        return next_start(last, "r", Facts(Site(files, "")), states, 7)[0]
 
     copied = start(start(None, "original", 5), "copy", 5)
     assert copied.forks == start(copied, "copy", 5).forks == {0: Fork(5, 7, CONTINUED, is_intact=True)}
@@ -143,6 +251,10 @@ def test_a_fork_stays_due_until_the_log_grows():
 def test_a_long_lineage_gets_a_fork_for_a_copy_but_not_for_a_restart(monkeypatch):
     monkeypatch.setattr(copies, "RESTART_FORKS_MAX", 0)
     states = {0: PartitionState(0, last_index=5)}
-    first = next_start(None, "r", Site("files", "boot"), states, 7)
-    assert not next_start(first, "r", Site("files", "next boot"), states, 7).forks
-    assert next_start(first, "r", Site("copy", "boot"), states, 7).forks
+
+    def start(last, *site):
+        return next_start(last, "r", Facts(Site(*site)), states, 7)[0]
+
+    first = start(None, "files", "boot")
+    assert not start(first, "files", "next boot").forks
+    assert start(first, "copy", "boot").forks

@@ -501,7 +501,7 @@ WITH_FILES_ALONE = frozenset(
         *("launch", "node", "drill", "bench"),  # they run nodes, with the secrets from the config file
         *("config check", "config secret", "config client-secret", "verify", "restore", "unsafe-recover"),
         *("serve", "config console-link", "config alerts", "config dashboard"),
-        *("init", "compile", "backup list", "backup verify", "backup prune"),
+        *("init", "compile", "retention suspend", "backup list", "backup verify", "backup prune"),
         *("certs init", "certs node", "certs client"),
         *("certs new-authority", "certs drop-authority", "certs check"),
         *("users add", "users rotate", "users remove", "users list", "users check"),

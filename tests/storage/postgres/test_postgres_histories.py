@@ -18,7 +18,6 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.postgres.histories import DataIdentity
 from allsource.storage.repository import open_repository
 from tests.pyeventsourcing.events import stored
 from tests.storage.postgres_proxies import Relay, pgbouncer
@@ -246,15 +245,6 @@ async def test_a_dump_is_recognized_on_a_new_server_that_assigns_the_same_object
                 assert [fork.is_from_dump for fork in events._pool.histories.forks] == [True] * restores
             dump = new.dump(schema)
     assert len(object_ids) == 1
-
-
-def test_a_major_upgrade_or_a_hidden_identifier_is_not_a_restore():
-    def identity(system, catalog):
-        return DataIdentity("5/16400", "", "", "", system, catalog)
-
-    assert identity("b", "17").is_dump_of(identity("a", "17"))
-    assert not identity("b", "18").is_dump_of(identity("a", "17"))
-    assert not identity("", "").is_dump_of(identity("a", "17"))
 
 
 async def test_a_follower_continues_through_a_clean_restart(server, url):

@@ -33,7 +33,6 @@ from allsource.storage.postgres.histories import Histories
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.overlay import Layer, Rewritten
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
-from allsource.storage.postgres.restores import Witness
 from allsource.storage.postgres.searching import LOOKUPS_MAX, search
 from allsource.storage.postgres.target import parse_target
 
@@ -96,7 +95,6 @@ class OneConnection:
     def __init__(self, connection: Any) -> None:
         self.fetch = connection.fetch
         self.histories = Histories()
-        self.witness = Witness()
         self._connection = connection
 
     async def transaction(self, work: Callable[[Any], Awaitable[Any]], **_: bool) -> Any:

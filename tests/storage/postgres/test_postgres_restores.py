@@ -1,28 +1,44 @@
-"""Which changes of a server suspend retention and timers (rule 132)."""
+"""What timers and retention do after a change of one database's server (rule 132)."""
 
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from datetime import timedelta
+from itertools import count
 
 import pytest
 
-from allsource import NewEvent, RetentionPolicy, Timer
+from allsource import Client, HistoryChanged, NewEvent, RetentionPolicy, Timer
 from allsource.database.store import Store
 from allsource.storage.model.errors import Unavailable
+from allsource.storage.model.recovery import restores
 from allsource.storage.repository import open_repository
 from tests.storage.postgres_proxies import Relay
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
+from tests.support.cursors import STREAM, check_cursors, cursors, follow, write
 
 pytestmark = pytest.mark.postgres
 
 TIMEOUT = Timer("timeout", timedelta(hours=1), NewEvent.json("TimedOut"))
+_numbers = count()
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def server():
     with PostgresServer() as started:
         yield started
+
+
+@pytest.fixture
+def schema():
+    return f"s{next(_numbers)}"
+
+
+@pytest.fixture
+def url(server, schema):
+    return f"{server.dsn}&schema={schema}"
 
 
 async def poll(events):
@@ -37,7 +53,6 @@ async def poll(events):
 
 async def place_order(events):
     await events.append("order-1", NewEvent.json("Placed"), timers=[TIMEOUT])
-    await poll(events)
 
 
 async def is_suspended(events):
@@ -45,101 +60,114 @@ async def is_suspended(events):
     return await events.is_retention_suspended()
 
 
-async def test_a_timer_of_a_base_backup_waits_until_it_is_resumed(server):
-    async with open_repository(server.dsn) as events:
+async def fires(events):
+    await events.append("order-2", [], timers=[Timer("now", timedelta(), NewEvent.json("Due"))])
+    async with asyncio.timeout(DEADLINE_S), events.subscribe(stream="order-2") as fired:
+        return (await anext(aiter(fired))).type == "Due"
+
+
+async def test_the_command_suspends_a_base_backup_until_it_is_resumed(server, url):
+    async with open_repository(url) as events:
         await place_order(events)
     backup = server.standby()
     (backup.directory / "data" / "standby.signal").unlink()
     server.take_data_of(backup)
-    async with Store(server.dsn, maintains=False, only_reads=True) as command:
-        assert (await command.stored_policies()).suspended
-    async with open_repository(server.dsn) as events:
-        await events.append("order-2", [], timers=[Timer("now", timedelta(), NewEvent.json("Due"))])
+    async with Store(url, maintains=False, only_reads=True) as command:
+        assert not (await command.stored_policies()).suspended
+    command = [sys.executable, "-m", "allsource", "retention", "suspend", url]
+    await asyncio.to_thread(subprocess.run, command, check=True)
+    async with open_repository(url) as events:
+        await events.append("order-3", [], timers=[Timer("now", timedelta(), NewEvent.json("Due"))])
         server.restart(gently=True)
         await poll(events)
         await events._firing._round(await events._firing._now_us())
-        assert len(await events.timers("order-2")) == 1
+        assert len(await events.timers("order-3")) == 1
         await events.resume_retention()
-        await events._firing._round(await events._firing._now_us())
-        async with asyncio.timeout(DEADLINE_S):
-            while await events.timers("order-2"):  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
-    async with open_repository(server.dsn) as events:
+        assert await fires(events)
+    async with open_repository(url) as events:
         assert not await is_suspended(events)
 
 
-async def test_policies_alone_are_suspended_too(server):
-    async with open_repository(server.dsn) as events:
+async def test_policies_alone_are_suspended_too(server, schema, url):
+    async with open_repository(url) as events:
         await events.set_retention([RetentionPolicy("order-", max_count=1)])
-    server.psql(server.dump("allsource"))
-    async with open_repository(server.dsn) as events:
+    server.psql(server.dump(schema))
+    async with open_repository(url) as events:
         assert await events.is_retention_suspended()
 
 
-async def test_a_restart_and_a_crash_suspend_nothing(server):
-    async with open_repository(server.dsn) as events:
-        await place_order(events)
-        for gently in (True, False):
-            server.restart(gently=gently)
-            assert not await is_suspended(events)
-    for gently in (True, False):  # no process survives these
-        server.restart(gently=gently)
-        async with open_repository(server.dsn) as events:
-            assert not await is_suspended(events)
-    server.restart(gently=False)
-    server.restart(gently=True)
-    async with open_repository(server.dsn) as events:
-        assert not await is_suspended(events)
-
-
-async def test_a_switchover_while_the_application_is_stopped_suspends_nothing(server):
-    with server.standby() as standby:
-        async with open_repository(server.dsn) as events:
-            await place_order(events)
-        server.stop(gently=True)
-        standby.psql(f"SELECT pg_promote(true, {DEADLINE_S:.0f})")
-        async with open_repository(standby.dsn) as events:
-            assert await events.timers("order-1")
-            assert not await is_suspended(events)
-
-
-async def test_a_disk_snapshot_that_was_last_in_use_an_hour_ago_is_a_restore(server):
-    async with open_repository(server.dsn) as events:
-        await place_order(events)
-    an_hour_ago = "convert_to((extract(epoch FROM now()) - 3600)::text, 'UTF8')"
-    server.psql(f"UPDATE allsource.meta SET value = {an_hour_ago} WHERE name = 'in_use'")
-    server.restart(gently=False)
-    async with open_repository(server.dsn) as events:
-        assert await is_suspended(events)
-
-
-async def test_a_restore_without_timers_and_policies_suspends_nothing(server):
-    async with open_repository(server.dsn) as events:
+async def test_a_restore_without_timers_and_policies_suspends_nothing(server, schema, url):
+    async with open_repository(url) as events:
         await events.append("order-0", NewEvent.json("Placed"))
-    server.psql(server.dump("allsource"))
-    async with open_repository(server.dsn) as events:
+    server.psql(server.dump(schema))
+    async with open_repository(url) as events:
         await place_order(events)
         assert not await is_suspended(events)
 
 
-@pytest.mark.parametrize("lost", ["nothing", "its own append", "another's cancellation"])
-async def test_a_failover_suspends_if_any_process_has_seen_more(server, lost):
-    with Relay(server) as early, Relay(server) as late:
-        async with open_repository(early.url) as first, open_repository(late.url) as second:
-            for events in (first, second):
-                await events._stop_background_work()  # the test decides what each has seen
-            await place_order(first)
-            await poll(second)
+async def test_after_a_crash_timers_fire_and_retention_waits_for_a_while(
+    server, schema, url, monkeypatch, caplog
+):
+    """The role is not a superuser, and the server hides its write-ahead log."""
+    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 3600)
+    hidden = "pg_walfile_name, pg_current_wal_lsn, pg_current_wal_flush_lsn, pg_last_wal_replay_lsn"
+    server.psql(
+        f"CREATE ROLE plain LOGIN; CREATE SCHEMA {schema} AUTHORIZATION plain;"
+        f" REVOKE EXECUTE ON FUNCTION {hidden} FROM PUBLIC"
+    )
+    url = url.replace("postgres@", "plain@")
+
+    async def events_after_a_run(events):
+        await events._scavenger._run(is_thorough=False)
+        return len(await events.read_stream("log"))
+
+    async with open_repository(url) as events:
+        await place_order(events)
+        await events.append("log", [NewEvent.json("T") for _ in range(50)])
+        await events.set_retention([RetentionPolicy("log", max_count=1)])
+    server.restart(gently=False)
+    async with open_repository(url) as events:
+        assert await fires(events)
+        assert await events_after_a_run(events) == 50
+        assert restores.WAITING in caplog.text
+        monkeypatch.setattr(restores, "RETENTION_WAIT_S", 0)
+        assert await events_after_a_run(events) == 1
+
+
+async def test_a_failover_that_loses_commits_suspends_nothing(server, schema):
+    with Relay(server) as relay:
+        async with open_repository(f"{relay.url}&schema={schema}") as events:
+            await place_order(events)
             with server.standby(primary_conninfo="") as standby:
-                async with open_repository(f"{standby.dsn}&target_session_attrs=prefer-standby") as reader:
-                    assert not await reader.is_retention_suspended()
-                if lost == "its own append":
-                    await second.append("order-1", NewEvent.json("Paid"), cancel_timers=["timeout"])
-                elif lost != "nothing":
-                    await first.append("order-1", [], cancel_timers=["timeout"])
-                    await poll(second)
-                server.stop(gently=False)
+                await events.append("order-1", NewEvent.json("Paid"), cancel_timers=["timeout"])
                 standby.psql(f"SELECT pg_promote(true, {DEADLINE_S:.0f})")
-                early.server = late.server = standby
-                assert not await is_suspended(first)
-                assert await is_suspended(second) == await is_suspended(first) == (lost != "nothing")
+                relay.server = standby
+                server.restart(gently=False)
+                assert not await is_suspended(events)
+                assert await events.timers("order-1")
+                assert await fires(events)
+
+
+@pytest.mark.parametrize("opened", [open_repository, Client], ids=["repository", "client"])
+async def test_running_processes_notice_a_dump(server, schema, url, opened, monkeypatch):
+    """Neither looks for timers, so each notices the restore by its first append or read."""
+    monkeypatch.setattr("allsource.storage.embedded.firing.TimerFiring.wake", lambda _: None)
+
+    async def append(*arguments):
+        try:
+            return await writer.append(*arguments)
+        except Unavailable:
+            return await writer.append(*arguments)
+
+    async with opened(url) as writer, opened(url) as reader:
+        await place_order(writer)
+        await write(append, "old", 2)
+        kept, dump = await cursors(reader), server.dump(schema)
+        await write(append, "lost", 2)
+        lost = await cursors(reader)
+        server.psql(f"BEGIN; {dump}\nCOMMIT")
+        await write(append, "new", 3)
+        with pytest.raises(HistoryChanged):
+            await follow(reader, {"stream": STREAM}, after=lost[1])
+        await check_cursors(reader, kept, lost)
+        assert await reader.is_retention_suspended()
