@@ -16,7 +16,7 @@ from allsource.storage.files.directory import DataDirectory
 from allsource.storage.files.durable import FILE_MODE, write_durably
 from allsource.storage.model.recovery.restores import Site
 
-_STARTED = "STARTED"
+_STARTED, _RESTORED = "STARTED", b"restored"
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 # From <linux/stat.h> and <fcntl.h>: the flags of statx(2), and its fields `stx_mask`, `stx_btime` and
 # `stx_mnt_id`.
@@ -32,13 +32,12 @@ def site_of(directory: DataDirectory) -> Site:
     or if its owner or mode is set.
     """
     status, (birth, mount) = directory.synced.stat(), _birth_and_mount(directory.synced)
-    # A new file can get the inode number of a deleted one, so that is the last resort.
-    birth = birth or str(getattr(status, "st_birthtime", ""))
     boot = overwritten = ""
     with suppress(OSError):
         boot = _BOOT_ID.read_text().strip()
     with suppress(FileNotFoundError):
         overwritten = str((directory.database / "LOCK").stat().st_ctime_ns)
+    # A new file can get the inode number of a deleted one, so that is the last resort.
     return Site(birth or str(status.st_ino), f"{boot}/{status.st_dev}/{overwritten}", mount, bool(birth))
 
 
@@ -49,7 +48,8 @@ def is_overwritten(directory: DataDirectory) -> bool:
         content = path.read_bytes().strip(b"\0")  # a power cut can leave zeros
     except FileNotFoundError:
         return False
-    return content not in (b"", _birth_and_mount(path)[0].encode())
+    birth = _birth_and_mount(path)[0].encode()
+    return content == _RESTORED or b"" != content != birth != b""
 
 
 def note_start(directory: DataDirectory) -> None:
@@ -63,7 +63,7 @@ def note_start(directory: DataDirectory) -> None:
 
 def declare_restored(directory: DataDirectory) -> None:
     """Make the next start treat the files as overwritten. Raises `OSError`."""
-    write_durably(directory.database / _STARTED, b"restored")
+    write_durably(directory.database / _STARTED, _RESTORED)
 
 
 def file_system_id(path: Path) -> str:
@@ -83,7 +83,7 @@ def _birth_and_mount(path: Path) -> tuple[str, str]:
     statx, result = getattr(ctypes.CDLL(None), "statx", None), ctypes.create_string_buffer(_STATX.size)
     wanted = _BIRTH_TIME | _MOUNT_ID | _UNIQUE_MOUNT_ID
     if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, wanted, result):
-        return "", ""
+        return str(getattr(path.stat(), "st_birthtime", "")), ""
     known, seconds, nanoseconds, mount = _STATX.unpack(result.raw)
     return (
         f"{seconds}.{nanoseconds:09}" if known & _BIRTH_TIME and seconds else "",
