@@ -32,6 +32,7 @@ WITHOUT_A_CLUSTER = {
     "backup prune",
 }
 WITHOUT_A_CLUSTER |= {"worker", "rebuild", "outbox list", "outbox retry", "outbox discard"}
+WITHOUT_A_CLUSTER |= {"retention suspend"}
 PREVIEW_SYNONYMS = {"--plan", "--preview", "--simulate", "--noop", "--no-act", "--what-if", "--check-only"}
 
 
