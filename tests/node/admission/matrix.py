@@ -450,6 +450,7 @@ COMMANDS = [
     Command("groups resume billing", CONSUME_BILLING),
     Command("groups wait billing --within 1s", CONSUME_BILLING | OPS, error="wait_timeout"),
     Command("groups reset billing --yes", CONSUME_BILLING),
+    Command("groups accept-gaps billing", CONSUME_BILLING | OPS),  # it has no gaps, so it only reads
     Command("groups reset-filter billing", CONSUME_BILLING),
     Command("groups skip billing 0 1", CONSUME_BILLING),
     Command("groups parked billing", CONSUME_BILLING | OPS),
