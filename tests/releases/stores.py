@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
+import lzma
 import subprocess
 import sys
 import tarfile
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import cache
 from pathlib import Path
 from urllib.parse import urlencode
 
 import asyncpg
 
+from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
 from allsource.client import Client, Event, NewEvent
 from allsource.config.load import load_settings
@@ -50,12 +54,19 @@ RENAMED = {"$cluster": "${$cluster}", "$audit": "${$audit}", "${$audit}": "$${$a
 """The format-1 streams that have another name in a cluster."""
 
 
+@cache
+def _archive_of(commit: str) -> tarfile.TarFile:
+    """Hundreds of tests read each archive, so it is decompressed and indexed once."""
+    whole = lzma.decompress((ARCHIVES / f"{commit}.tar.xz").read_bytes())
+    return tarfile.TarFile(fileobj=io.BytesIO(whole))
+
+
 def unpack(commit: str, name: str, into: Path) -> Path:
     """Extract a file or directory of a release's archive, and return its path."""
-    with tarfile.open(ARCHIVES / f"{commit}.tar.xz") as archive:
-        members = [member for member in archive if Path(member.name).is_relative_to(name)]
-        assert members, f"{commit} has no {name}"
-        archive.extractall(into, members, filter="data")
+    archive = _archive_of(commit)
+    members = [member for member in archive.getmembers() if f"{member.name}/".startswith(f"{name}/")]
+    assert members, f"{commit} has no {name}"
+    archive.extractall(into, members, filter="data")
     return into / name
 
 
@@ -68,8 +79,7 @@ class Recorded:
     """What a release read from one of its stores, with the tag numbers that the events must have."""
 
     def __init__(self, commit: str, name: str, *, in_cluster: bool = False) -> None:
-        with tarfile.open(ARCHIVES / f"{commit}.tar.xz") as archive:
-            found = json.load(archive.extractfile(f"{name}.json"))
+        found = json.load(_archive_of(commit).extractfile(f"{name}.json"))
         self.logs = found.get("logs", {})
         self.appends = found["appends"]
         self.events: list[Event] = []
@@ -174,6 +184,11 @@ async def outcome_of(*arguments):
 async def command(*arguments):
     done = await outcome_of(*arguments)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+async def succeed(*words):
+    """Faster than `command`, but only for commands that can run outside the main thread."""
+    assert await asyncio.to_thread(run, list(map(str, words))) == 0
 
 
 async def execute(url, script):

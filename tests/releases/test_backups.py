@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
 from allsource.cli.targets import connect
 from allsource.client import NewEvent
@@ -31,6 +30,7 @@ from tests.releases.stores import (
     command,
     config_with_users,
     running,
+    succeed,
     unpack,
     unpack_copy,
 )
@@ -40,11 +40,6 @@ from tests.support.nodes import _quiet  # noqa: F401
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
-
-
-async def succeed(*words):
-    """Faster than `command`, but only for commands that can run outside the main thread."""
-    assert await asyncio.to_thread(run, list(map(str, words))) == 0
 
 
 def new_config(directory):

@@ -77,9 +77,28 @@ async def without_snapshots(store):
     return {name: held for name, held in (await bank.contents(store)).items() if "snapshots-" not in name}
 
 
-async def test_the_store_opens_whole_and_its_snapshots_are_events(released):
-    store, recorded, users = released
+async def check_that_an_append_in_a_context_is_a_retry_in_any_context(store, recorded, commit):
+    for actor in ("ada", "grace"):
+        result = await bank.place_order(store, actor)
+        assert (result.duplicate, bank.summary(result)) == (True, recorded["order"])
     assert await bank.contents(store) == recorded["contents"]
+    assert [(event.type, json.loads(event.metadata)) async for event in store.find(["actor:ada"])] == [
+        ("Placed", {"actor": "ada"}),
+        ("Noted", {"actor": "ada", "source": "shop"}),
+        ("Due", {"actor": "ada"}),
+    ]
+    (timer,) = await store.timers("order-1")
+    of_append = {"customer:7"} if commit in WITH_NAMESPACES else set()  # since 0.13
+    assert (timer.name, set(timer.labels)) == ("pending", {"urgent", "actor:ada", *of_append})
+    assert json.loads(timer.event.metadata) == {"actor": "ada"}
+
+
+async def check_that_a_wrong_snapshot_changes_no_state(store):
+    statement, version = await bank.aggregate(store, bank.Statement).load("statement-1")
+    assert (statement.lines, statement.total, version) == (VERSION, TOTAL, VERSION)
+
+
+async def check_that_snapshots_are_events(store, recorded, users):
     for stream, user in users.items():
         await bank.aggregate(user).load(stream)
         name = recorded["accounts"][stream]["snapshots"]
@@ -88,6 +107,15 @@ async def test_the_store_opens_whole_and_its_snapshots_are_events(released):
             (event.type, event.json(), json.loads(event.metadata)["version"])
             for event in await bank.events_of(store, name)
         ] == [("Snapshot", {"balance": 15}, 4), ("Snapshot", {"balance": TOTAL}, VERSION)]
+
+
+async def test_the_store_opens_whole_with_its_contexts_and_snapshots(released, place):
+    """The checks share a store, because none changes what a later one reads."""
+    store, recorded, users = released
+    assert await bank.contents(store) == recorded["contents"]
+    await check_that_an_append_in_a_context_is_a_retry_in_any_context(store, recorded, place[0])
+    await check_that_snapshots_are_events(store, recorded, users)
+    await check_that_a_wrong_snapshot_changes_no_state(store)
 
 
 @pytest.mark.parametrize("name", ["commands", "node-commands/a"])
@@ -103,12 +131,6 @@ async def test_a_load_gives_the_state_that_the_events_fold_to(released):
         assert await accounts.load(stream) == (bank.Account(TOTAL), VERSION)
         await accounts.update(stream, lambda account: bank.Booked(account.balance), key="a new key")
         assert await accounts.load(stream) == (bank.Account(2 * TOTAL), VERSION + 1)
-
-
-async def test_a_wrong_snapshot_of_the_release_changes_no_state(released):
-    store, _, _ = released
-    statement, version = await bank.aggregate(store, bank.Statement).load("statement-1")
-    assert (statement.lines, statement.total, version) == (VERSION, TOTAL, VERSION)
 
 
 async def test_an_erasure_deletes_the_snapshots_of_the_release(released, monkeypatch):
@@ -131,23 +153,6 @@ async def test_a_command_with_a_stored_key_is_a_duplicate(released):
         assert [result.duplicate for result in results] == [True] * 4
         assert list(map(bank.summary, results)) == recorded["accounts"][stream]["results"]
     assert await without_snapshots(store) == before
-
-
-async def test_an_append_that_was_stored_in_a_context_is_a_retry_in_any_context(released, place):
-    store, recorded, _ = released
-    for actor in ("ada", "grace"):
-        result = await bank.place_order(store, actor)
-        assert (result.duplicate, bank.summary(result)) == (True, recorded["order"])
-    assert await bank.contents(store) == recorded["contents"]
-    assert [(event.type, json.loads(event.metadata)) async for event in store.find(["actor:ada"])] == [
-        ("Placed", {"actor": "ada"}),
-        ("Noted", {"actor": "ada", "source": "shop"}),
-        ("Due", {"actor": "ada"}),
-    ]
-    (timer,) = await store.timers("order-1")
-    of_append = {"customer:7"} if place[0] in WITH_NAMESPACES else set()  # since 0.13
-    assert (timer.name, set(timer.labels)) == ("pending", {"urgent", "actor:ada", *of_append})
-    assert json.loads(timer.event.metadata) == {"actor": "ada"}
 
 
 @each_release

@@ -57,6 +57,7 @@ from tests.releases.stores import (
     open_node,
     outcome_of,
     running,
+    succeed,
     unpack,
 )
 from tests.support.nodes import Nodes, _quiet  # noqa: F401
@@ -373,11 +374,11 @@ async def test_checkpoints_are_verified_and_restored_without_a_change(commit, si
     directory = unpack(commit, f"cluster-{size}", tmp_path)
     before = contents(directory)
     checkpoints = sorted(directory.glob("*/checkpoints/backup"))
-    await command("verify", "--data-dir", checkpoints[0])
-    await command("verify", "--data-dir", directory / "a")
+    await succeed("verify", "--data-dir", checkpoints[0])
+    await succeed("verify", "--data-dir", directory / "a")
     config = restore_config(tmp_path / "restored")
     options = [] if (checkpoints[0] / "CUT").exists() else ["--all-events"]
-    await command("restore", *checkpoints, "--into", config, *options)
+    await succeed("restore", *checkpoints, "--into", config, *options)
     assert contents(directory) == before
     shutil.rmtree(directory)
     async with running(config) as (_, client):
