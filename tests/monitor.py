@@ -25,7 +25,8 @@ import pytest
 from allsource.config.resources import _groups
 
 GB = 10**9
-SAMPLE_S = 2.0
+SAMPLE_S = 10.0
+"""A sample makes the kernel walk all pages of the run, which takes about 40 ms for each GB."""
 REPORT_S = 30.0
 _RUNNING = os.environ.get("RUNNING_TESTS")
 _CGROUP_FILES = (
