@@ -26,7 +26,12 @@ from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import DELETIONS, deletions_stream
-from allsource.storage.model.stream_names.group_filter import EVERYTHING, GroupFilter, definition_in
+from allsource.storage.model.stream_names.group_filter import (
+    EVERYTHING,
+    GroupFilter,
+    Narrowing,
+    definition_in,
+)
 from allsource.storage.model.stream_names.groups import (
     CREATED,
     DELETED,
@@ -40,14 +45,23 @@ from allsource.storage.model.stream_names.groups import (
 )
 
 type ErasureProgress = Literal[
-    "no_table", "unaware", "parked", "skipped", "behind", "discarded", "keeps", "clear"
+    "no_table", "narrowed", "unaware", "parked", "skipped", "behind", "discarded", "keeps", "clear"
 ]
 """`no_table`: the group is no read model. `unaware`: a member has passed over a notice without reading it.
+`narrowed`: its prefix no longer covers the stream of a notice.
 `parked`, `skipped`, `behind`: it has parked a notice, was moved past one, or has not reached one.
 `discarded`: a user has discarded one. `keeps`: it has `on_erased="keep"`. `clear`: it has handled the
 notices, or they do not concern it."""
 
-_WORST_FIRST: tuple[ErasureProgress, ...] = ("unaware", "parked", "skipped", "behind", "discarded", "keeps")
+_WORST_FIRST: tuple[ErasureProgress, ...] = (
+    "narrowed",
+    "unaware",
+    "parked",
+    "skipped",
+    "behind",
+    "discarded",
+    "keeps",
+)
 _REMOVALS = (TYPES["erase"], TYPES["delete"])
 
 
@@ -61,7 +75,8 @@ async def erasure_progress(
 ) -> ErasureProgress:
     """`partitions` are those that may have deletion records. With a `scope`, only the notices about its
     streams count. Raises the errors of reads."""
-    stored = (await read_definition(store, group)).filter
+    definition = await read_definition(store, group)
+    stored = definition.filter
     kinds = await asyncio.gather(*[store.read_mark(each, table_mark(group)) for each in partitions])
     if not (any(kind.position for kind in kinds) or (stored and stored.notices)):
         return "no_table"
@@ -86,12 +101,10 @@ async def erasure_progress(
             return "parked"
         if kind == KEEPS_ERASED:
             return "keeps"
-        if kind == HAS_TABLE and ignored_until_us:
-            passed = await erasures_at(store, records, wanted, range(1, mark.position + 1))
-            if any(
-                notice.timestamp_us <= ignored_until_us and notices.is_within(notice) for notice in passed
-            ):
-                return "unaware"
+        if await notices.any_left_out(definition.narrowings, partition):
+            return "narrowed"
+        if kind == HAS_TABLE and await notices.any_erasure(range(1, mark.position + 1), ignored_until_us):
+            return "unaware"
         if await notices.any_at(await skipped_positions(store, group, partition)):
             return "skipped"
         if await notices.any_at(range(mark.position + 1, NUMBER_MAX)):
@@ -193,6 +206,25 @@ class _Notices:
     def is_within(self, record: Event) -> bool:
         """Whether the record is about a stream within the scope."""
         return self._scope is None or self._scope.covers(record_of(record.data, record.metadata)[0].stream)
+
+    async def any_erasure(self, positions: range, until_us: int) -> bool:
+        """Whether an erasure up to this time has one of the positions."""
+        passed = await erasures_at(self._store, self._records, self._wanted, positions) if until_us else []
+        return any(notice.timestamp_us <= until_us and self.is_within(notice) for notice in passed)
+
+    async def any_left_out(self, narrowings: Sequence[Narrowing], partition: int) -> bool:
+        """Whether an erasure concerns a stream that a read model had stopped following by then."""
+        for each in narrowings:
+            kept, had = (
+                GroupFilter(one.prefix, prefixes=one.prefixes) for one in (each.narrower, each.wider)
+            )
+            if not kept.covers(had):
+                later = range(each.position_in(partition) + 1, NUMBER_MAX)
+                for notice in await erasures_at(self._store, self._records, had, later):
+                    is_covered = notice.timestamp_us <= self._until_us and self.is_within(notice)
+                    if is_covered and not _is_notice_for(kept, notice):
+                        return True
+        return False
 
     async def any_at(self, positions: range) -> bool:
         """Whether one has any of these positions. A later notice counts too, unless all the positions are

@@ -370,7 +370,7 @@ class GroupControl:
     async def reset_filter(self) -> None:
         """Forget the stored filter, those that it was widened from, and whether the group is ordered. The
         widest filter among the members takes its place, even if that leaves a gap."""
-        await self._define(Definition())
+        await self._define((await read_definition(self._store, self.name)).without_filter())
 
     async def _define(self, definition: Definition) -> None:
         while True:

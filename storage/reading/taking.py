@@ -1,74 +1,102 @@
 """Finds the types of the events that a deletion takes from a log (`model.deletion.taken`).
 
-It reads the entry of each of their appends, so it works in steps, and stops at a limit.
+It reads the entry of each of their appends, in the write path. So it works in short steps, between which
+other appends are decided, and it stops at a limit.
 """
 
 from collections.abc import Iterator
 
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import unpack_chunks
-from allsource.storage.model.deletion.deletions import DeletionState
+from allsource.storage.model.deletion.deletions import Deletion, DeletionState
 from allsource.storage.model.deletion.taken import Taken, combined, unknown
 from allsource.storage.model.entry import Entry, LocatedPart
-from allsource.storage.model.lookups import STEP_WORK
+from allsource.storage.model.recent import Recent
 from allsource.storage.pacing import Interrupted
 from allsource.storage.reading.runs import StreamSequence, part_of
 
-STEPS_MAX = 400
-"""The types of the events that are left after this many steps are unknown. A step takes about 250 small
-appends."""
-_PART_WORK, _EVENT_WORK = 16 << 10, 512
-"""The work of an append and of an unpacked event, in the unit of `STEP_WORK`."""
-_SLICES_AT_ONCE = 64
+STEP_WORK = 64
+"""The work of a step, in small appends. It takes about a millisecond."""
+STEPS_MAX = 2000
+"""The types of the events that are left after this many steps are unknown."""
+_BYTES_PER_WORK, _EVENTS_PER_WORK = 8 << 10, 16
+"""How much of an entry is decoded, and how many events are unpacked, in the time of a small append."""
+_STREAMS_MAX = 4096
+_SHARED_BYTES = 1 << 20
 
 
-class TakingScan:
-    """Summarizes the events of a stream that has this state, from its first version on."""
+class TakingScans:
+    """The progress of a partition's deletions that are not decided yet. Streams that were written together
+    are often deleted together, so their scans share the decoded entries."""
 
-    def __init__(self, store: Storage, partition: int, stream: str, state: DeletionState) -> None:
-        self._store, self._partition, self._state = store, partition, state
-        self._sequence = StreamSequence(store, partition, stream)
-        self._next = state.first_version
-        self._steps = 0
-        self._found: tuple[Taken, ...] = ()
+    def __init__(self, store: Storage, partition: int) -> None:
+        self._store, self._partition = store, partition
+        self._scans: dict[str, dict[Deletion, _Scan]] = {}
+        self._entries: Recent[int, Entry] = Recent(_SHARED_BYTES, lambda entry: entry.memory_bytes)
 
-    def until(self, last: int, *, may_pause: bool) -> tuple[Taken, ...] | None:
-        """The summaries up to a version, or None if that takes another step. It also pauses for events that
-        are not written yet. Raises `Corrupt` and `Interrupted`."""
-        if self._next <= last and may_pause and self._steps < STEPS_MAX:
-            self._step(last)
-            self._steps += 1
-            if self._next <= last:
+    def until(
+        self, command: Deletion, state: DeletionState, last: int, *, may_pause: bool
+    ) -> tuple[Taken, ...] | None:
+        """The summaries of a stream with this state, from its first version to `last`. None if that takes
+        another step, as it does for events that are not written yet. Raises `Corrupt` and `Interrupted`."""
+        if command.stream not in self._scans and len(self._scans) >= _STREAMS_MAX:  # of abandoned requests
+            del self._scans[next(iter(self._scans))]
+        scans = self._scans.setdefault(command.stream, {})
+        if (scan := scans.get(command)) is None:
+            scan = scans[command] = _Scan(
+                StreamSequence(self._store, self._partition, command.stream), state
+            )
+        if scan.next <= last and may_pause and scan.steps < STEPS_MAX:
+            self._step(scan, last)
+            if scan.next <= last:
                 return None
-        return self._found if self._next > last else (*self._found, unknown())
+        return scan.found if scan.next > last else (*scan.found, unknown())
 
-    def _step(self, last: int) -> None:
-        found, work, began = list(self._found), 0, self._next
-        entry: Entry | None = None
+    def end(self, stream: str) -> None:
+        """Forget a stream's scans, because its state has changed."""
+        self._scans.pop(stream, None)
+        if not self._scans:
+            self._entries.clear()
+
+    def clear(self) -> None:
+        """Forget everything, because the log may have been truncated."""
+        self._scans.clear()
+        self._entries.clear()
+
+    def _step(self, scan: _Scan, last: int) -> None:
+        found, work, began = list(scan.found), 0, scan.next
         try:
-            while self._next <= last:
-                most = min(_SLICES_AT_ONCE, last + 1 - self._next)
-                if not (slices := self._sequence.slices(self._next, forward=True, slices_max=most)):
-                    return
-                for piece in slices:
-                    if piece.first_version > last or work >= STEP_WORK:
-                        self._next = max(self._next, piece.first_version)
-                        return
-                    if entry is None or entry.index != piece.index:
-                        (entry,) = self._store.entries_at(self._partition, [piece.index])
-                        work += entry.memory_bytes
-                    found += self._taken_from(entry, part_of(self._sequence, entry, piece), last)
-                    work += _PART_WORK + _EVENT_WORK * piece.count
-                    self._next = min(piece.first_version + piece.count, last + 1)
+            most = min(STEP_WORK, last + 1 - scan.next)
+            for piece in scan.sequence.slices(scan.next, forward=True, slices_max=most):
+                if piece.first_version > last or work >= STEP_WORK:
+                    scan.next = max(scan.next, piece.first_version)
+                    break
+                if (entry := self._entries[piece.index]) is None:
+                    (entry,) = self._store.entries_at(self._partition, [piece.index])
+                    self._entries.put(piece.index, entry)
+                    work += entry.memory_bytes // _BYTES_PER_WORK
+                located = part_of(scan.sequence, entry, piece)
+                found += scan.taken_from(entry, located, last)
+                work += 1 if len(located.part.types) == 1 else 1 + piece.count // _EVENTS_PER_WORK
+                scan.next = min(piece.first_version + piece.count, last + 1)
         except Interrupted:
-            if self._next == began:
+            if scan.next == began:
                 raise
-        finally:
-            self._found = combined(found)
+        scan.found, scan.steps = combined(found), scan.steps + 1
 
-    def _taken_from(self, entry: Entry, located: LocatedPart, last: int) -> Iterator[Taken]:
+
+class _Scan:
+    """The progress of one command."""
+
+    def __init__(self, sequence: StreamSequence, state: DeletionState) -> None:
+        self.sequence, self._state = sequence, state
+        self.next = state.first_version
+        self.steps = 0
+        self.found: tuple[Taken, ...] = ()
+
+    def taken_from(self, entry: Entry, located: LocatedPart, last: int) -> Iterator[Taken]:
         part, time_us, is_erased = located.part, entry.timestamp_us, self._state.blanks
-        low, high = max(self._next, part.first_version), min(last, part.last_version)
+        low, high = max(self.next, part.first_version), min(last, part.last_version)
         to_position = located.first_position - part.first_version
         labelled_in = int(bool(part.labels))
         if len(part.types) == 1 and not is_erased(low, high):

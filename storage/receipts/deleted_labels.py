@@ -106,10 +106,7 @@ class DeletedLabels:
         if (clear_us := max(mark.position for mark in marks)) >= self.newest_us:
             return False
         stored = await read_definition(self._store, group)
-        filters = [
-            stored.filter or EVERYTHING,
-            *([stored.rolled_back.filter] if stored.rolled_back else ()),
-        ]
+        filters = [stored.filter or EVERYTHING, *(each.wider for each in stored.narrowings)]
         for partition in partitions:
             records = await self._records_in(partition)
             if not (records.labelled or records.unread):

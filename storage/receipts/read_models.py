@@ -115,6 +115,8 @@ def _deleted_labels(covered: ReceiptId, confirmation: str) -> tuple[str, str]:
 async def _problem_of(store: ReceiptStore, group: str, progress: ErasureProgress) -> tuple[str, str]:
     """The problem and the next step."""
     match progress:
+        case "narrowed":
+            return "it may have rows of an erased stream that its prefix no longer covers", _REBUILD
         case "unaware":
             step = f"upgrade its workers and let them run, or {_REBUILD}"
             return "a worker has passed over a notice, as those before 0.13 did", step

@@ -151,7 +151,7 @@ class FilterCheck:
             stored, self._member, self._own, others, is_waiting=is_waiting, is_ordered=self._is_ordered
         )
         if action == "superseded" and await self._gap.allows_rollback(stored, has_worked=self._has_worked):
-            action, new = "work", await self._gap.rolled_back(stored, self._member)
+            action, new = "work", Definition(self._member, self._own, ordered=stored.ordered)
         self._has_worked |= action == "work"
         if action == "order_conflict":
             raise InvalidRequest(
@@ -173,7 +173,7 @@ class FilterCheck:
             self.is_superseded = (
                 action != "work" and others != "busy" and stored.was_widened_from(self._own)
             )
-        if new is not None and not await self._define(stored.replaced_by(new), share):
+        if new is not None and not await self._define(await self._gap.replacing(stored, new), share):
             return True
         self.is_on_trial = action == "work" and self._stored.former is not None
         if self.is_on_trial:

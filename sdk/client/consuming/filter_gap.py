@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from allsource.client.consuming.gap_stop import since_us
 from allsource.client.consuming.options import Options
@@ -18,7 +20,12 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.reads.pages import TYPES_MAX, ReadPartition
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.model.stream_names.group_filter import Definition, GroupFilter, RolledBack
+from allsource.storage.model.stream_names.group_filter import (
+    WIDENINGS_MAX,
+    Definition,
+    GroupFilter,
+    Narrowing,
+)
 from allsource.storage.model.stream_names.groups import mark_of_group
 from allsource.storage.model.stream_names.prefixes import each_prefix
 from allsource.storage.subscriptions.subscription import first_of
@@ -58,11 +65,13 @@ class FilterGap:
         last = await self._positions.resumes_after(partition, mark.position)
         first = await first_of(access.feed, EventSource("partition", partition), options.start)
         searches = [(former, first, NUMBER_MAX)]
-        if new.rolled_back is not None and partition < len(new.rolled_back.positions):
-            until = new.rolled_back.positions[partition]
-            searches = [(new.rolled_back.filter, first, until), (former, max(first, until + 1), NUMBER_MAX)]
+        for newest in new.narrowings[-1:]:
+            until = newest.position_in(partition)
+            searches = [(newest.wider, first, until), (former, max(first, until + 1), NUMBER_MAX)]
         for had, low, high in searches:
-            if event := await self._only_for(options.filter, had, partition, low, min(high, last)):
+            if event := await self._only_for(
+                options.filter, [had, former], partition, low, min(high, last)
+            ):
                 return Missed(event.stream, event.version)
             if options.stops_at_gaps:
                 gaps = Gaps(access.store, options.group, partition, access.feed.partition_count)
@@ -72,16 +81,20 @@ class FilterGap:
         return None
 
     async def _only_for(
-        self, wider: GroupFilter, other: GroupFilter, partition: int, first: int, last: int
+        self, wider: GroupFilter, others: Sequence[GroupFilter], partition: int, first: int, last: int
     ) -> Event | None:
-        """Any event at these positions that a handler gets with the `wider` filter, and not the other."""
+        """Any event at these positions that a handler gets with the `wider` filter, and no other."""
         options = self._options if wider == self._options.filter else self._options._replace(names=None)
-        for read in reads_of_difference(partition, wider, other):
+        for read in reads_of_difference(partition, wider, others[0]):
             while (at := self._searched.get((read, first), first)) <= last:
                 page = await self._access.store._read_page(read._replace(from_position=at))
                 for event in options.wanted([each for each in page.events if each.position <= last]):
                     is_given = options.table is None or not event.erased
-                    if is_given and wider.matches(event) and not other.matches(event):
+                    if (
+                        is_given
+                        and wider.matches(event)
+                        and not any(each.matches(event) for each in others)
+                    ):
                         return event
                 self._searched[read, first] = min(page.next_from, last + 1)
                 if page.next_from > page.last_position:
@@ -95,15 +108,17 @@ class FilterGap:
         assert stored.filter is not None
         if self._options.table is None:
             return False
-        search = partial(self._only_for, stored.filter, self._options.filter)
+        search = partial(self._only_for, stored.filter, [self._options.filter])
         for partition in range(self._access.feed.partition_count if has_worked else 0):
             if await persist(partial(search, partition, 1, NUMBER_MAX), self._stop):
                 return False
         return True
 
-    async def rolled_back(self, stored: Definition, member: str) -> Definition:
-        """The definition with the member's narrower filter."""
-        assert stored.filter is not None
+    async def replacing(self, stored: Definition, new: Definition) -> Definition:
+        """The definition to store for a member's `new` one. A read model remembers what it has selected."""
+        new, own, used = stored.replaced_by(new), self._options.filter, stored.last_used
+        if self._options.table is None or used is None or own.covers(used):
+            return new
 
         async def position_in(partition: int) -> int:
             mark = await self._access.store.read_mark(partition, mark_of_group(self._options.group))
@@ -111,9 +126,8 @@ class FilterGap:
 
         partitions = range(self._access.feed.partition_count)
         positions = [await persist(partial(position_in, each), self._stop) for each in partitions]
-        # A filter on trial has handled nothing.
-        had = None if stored.former else RolledBack(stored.filter, tuple(positions))
-        return Definition(member, self._options.filter, ordered=stored.ordered, rolled_back=had)
+        narrowings = *new.narrowings, Narrowing(used, own, tuple(positions))
+        return replace(new, narrowings=narrowings[-WIDENINGS_MAX:])
 
     def refusal(self, former: GroupFilter, event: Missed) -> InvalidRequest:
         """The error for an event that `find` has returned."""

@@ -18,8 +18,10 @@ from allsource.client.consuming.store import Access
 from allsource.storage.groups.gaps import Found, Gaps, at_gaps, details_of
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import EventsDeleted
-from allsource.storage.model.reads.subscriptions import Span
+from allsource.storage.model.history import current_history
+from allsource.storage.model.reads.subscriptions import EventSource, Span
 from allsource.storage.model.times import as_microseconds
+from allsource.storage.subscriptions.subscription import PAGE_EVENTS
 
 CHECK_S = 1.0
 """How often a stopped partition looks at its gaps."""
@@ -30,16 +32,35 @@ def since_us(options: Options) -> int:
     return as_microseconds(options.start) if isinstance(options.start, datetime) else 0
 
 
+async def has_deleted(access: Access, options: Options, source: EventSource, positions: range) -> bool:
+    """Whether a read of these positions passes deleted events. A record without types does not say where
+    its events were."""
+    feed, first = access.feed, positions.start
+    history = current_history(await feed.lineage(source))
+    while first < positions.stop:
+        limit = min(PAGE_EVENTS, positions.stop - first)
+        span = await feed.follow(source, first, options.selection, limit, waits=False, history=history)
+        if span.deleted or span.reaches_the_end:
+            return span.deleted > 0
+        first = span.next
+    return False
+
+
 class GapStop:
     """For one claim of a read model."""
 
     def __init__(self, access: Access, options: Options, partition: int, shared: SharedState) -> None:
-        self._store, self._options, self._shared = access.store, options, shared
+        self._access, self._options, self._shared = access, options, shared
         self._gaps = Gaps(access.store, options.group, partition, access.feed.partition_count)
 
     async def has_gap(self, span: Span) -> bool:
         """Whether the read model needs one of a span's deleted events."""
-        return bool(await self._find(range(span.first, span.next)))
+        if not await self._find(range(span.first, span.next)):
+            return False
+        if (passed := (await self._gaps.baseline()).passed) < span.first:
+            return True
+        source = EventSource("partition", self._gaps.partition)
+        return await has_deleted(self._access, self._options, source, range(passed + 1, span.next))
 
     async def _find(self, positions: range) -> list[Found]:
         return await self._gaps.find(self._options.filter, positions, since_us=since_us(self._options))
@@ -70,7 +91,7 @@ class GapStop:
         try:
             with reports.retrying() as report:
                 report(error.message.removeprefix(f"group {group!r}: "), 1)
-                record = partial(record_failure, self._store, group, partition, error)
+                record = partial(record_failure, self._access.store, group, partition, error)
                 is_recorded = False
                 while not given_up.is_set() and await persist(has_gap, given_up):
                     is_recorded = is_recorded or await record(member=self._shared.member)

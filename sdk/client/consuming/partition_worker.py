@@ -353,7 +353,7 @@ class PartitionWorker:
         await persist(self._erasures.open, self._given_up)
         await persist(self.parking.load, self._given_up)
         await persist(
-            partial(self._position.prepare, self._access, self._store, self._claim), self._given_up
+            partial(self._position.prepare, self._access, self._store, self._claim, stored), self._given_up
         )
         await self._position.open(self._claim, self.parking)
         await self.parking.end_interrupted_replays()

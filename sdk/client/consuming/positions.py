@@ -22,6 +22,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
+from allsource.storage.model.stream_names.group_filter import Definition
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 
@@ -112,7 +113,7 @@ class ClaimPosition:
     async def check_suspect(self, claim: Claim, partitions: int) -> None:
         """Refuse to repeat the call during which a member has crashed, if that could double its effect."""
 
-    async def prepare(self, access: Access, store: ConsumerStore, claim: Claim) -> None:
+    async def prepare(self, access: Access, store: ConsumerStore, claim: Claim, stored: Definition) -> None:
         """Read what the later calls need. A store that can move also records what `convert` needs."""
 
     async def open(self, claim: Claim, parking: Parking) -> None:

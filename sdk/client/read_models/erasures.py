@@ -1,9 +1,9 @@
 """Decides which notices of erasures concern a group with a table, whose handler has not asked for notices.
 
-A notice concerns the group if an erased event passes its filter. An `on_erased` function gets all of those.
-Without one, the notice is parked, unless the table has never had the data of those events. That is known of
-an event that is before the group's start, or that was erased already when the group read it. So it is of
-one that was deleted before the group was created. In doubt, the notice is parked.
+A notice concerns the group if an erased event passes its filter, or an earlier one. An `on_erased` function
+gets all of those. Without one, the notice is parked, unless the table has never had the data of those
+events. That is known of an event that is before the group's start, that was erased already when the group
+read it, or that was deleted before the group was created. In doubt, the notice is parked.
 
 The evidence is in rows of the table, so that a restore of the table takes it back, and a rebuild voids it:
 
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Sequence
 from functools import partial
 from hashlib import blake2b
 from typing import NamedTuple
@@ -35,6 +36,7 @@ from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.reads.gaps import Removal
 from allsource.storage.model.reads.notices import is_record
+from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import baseline_mark, is_bookkeeping
 from allsource.storage.model.stream_names.snapshots import SNAPSHOT
 
@@ -74,10 +76,12 @@ class Erasures:
         own: Horizon,
         history: int,
         removals: Removals,
+        wider: Sequence[GroupFilter],
     ) -> None:
+        """The table also has rows from earlier filters, which were `wider`."""
         self._options, self._table, self._claim, self._parking = options, table, claim, parking
         self._horizon_row = f"{options.group}/read/{history}"
-        self._own, self._removals = own, removals
+        self._own, self._removals, self._wider = own, removals, wider
         self._stored: Horizon | None = None
         self._seen = deque[int](maxlen=SEEN_MAX)
         """The positions of the events that were erased when this claim read them."""
@@ -152,12 +156,14 @@ class Erasures:
                 events = await _page(store, stream, version, high)
                 if (first := events[0].version if events else high + 1) > version:
                     found.deleted.append((version, first - 1))
-                selected = filter(selection.matches, options.wanted(events))
-                found.positions.extend(event.position for event in selected)
+                selected = [*filter(selection.matches, options.wanted(events))]
+                selected += [event for event in events if any(each.matches(event) for each in self._wider)]
+                found.positions.extend(sorted({event.position for event in selected}))
                 version = events[-1].version + 1 if events else first
         if found.deleted:  # perhaps after the notice
             removal = (await self._removals.since(notice.position)).get(stream) or Removal.of(notice)
-            found.taken.extend(removal.selected_by(options.filter))
+            for each in (options.filter, *self._wider):
+                found.taken.extend(removal.selected_by(each))
         return found
 
     async def _get(self, name: str) -> int:

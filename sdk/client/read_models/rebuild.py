@@ -19,7 +19,7 @@ from typing import Any, TypeGuard
 
 from msgspec.structs import replace
 
-from allsource.client.consuming.gap_stop import since_us
+from allsource.client.consuming.gap_stop import has_deleted, since_us
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Options, start_row
 from allsource.client.consuming.positions import cannot_rebuild
@@ -33,14 +33,13 @@ from allsource.storage.groups.group_control import ABOVE_CLAIMS
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest
-from allsource.storage.model.history import current_history
 from allsource.storage.model.reads.gaps import Baseline
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.group_filter import Definition
 from allsource.storage.model.stream_names.groups import mark_of_group
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted, first_of
 
 _POLL_S = 0.05
-_PAGE = 1000
 
 
 async def rebuild(
@@ -91,12 +90,12 @@ async def rebuild(
     await group._forget(above=generation, has_table=True)
     stored = await read_definition(access.store, name)
     if not stored.admits(options.filter, is_ordered=options.ordered):
-        await group.reset_filter()
+        await group._define(Definition())
     elif stored.filter is not None and not stored.filter.covers(options.filter):
         # Otherwise old members and waits would pass over the events that only the new filter selects.
         await group._define(stored.widened_to("", options.filter))
-    elif stored.rolled_back is not None:
-        await group._define(replace(stored, rolled_back=None))
+    elif stored.narrowings or stored.forgotten:
+        await group._define(replace(stored, forgotten=None, narrowings=()))
     await group.resume()
 
 
@@ -152,7 +151,9 @@ async def check_no_gaps(access: Access, options: Options, way_out: str) -> None:
         first = await first_of(access.feed, source, options.start) if since_us(options) else 1
         positions, baseline = range(first, NUMBER_MAX), Baseline(created=NUMBER_MAX)
         found = await gaps.find(options.filter, positions, since_us=since_us(options), baseline=baseline)
-        return found if found and await _has_deleted(access, options, source, first) else []
+        return (
+            found if found and (first == 1 or await has_deleted(access, options, source, positions)) else []
+        )
 
     by_partition = await asyncio.gather(*map(gaps_in, _gaps_of(access, options)))
     if found := list(chain(*by_partition)):
@@ -163,16 +164,3 @@ async def check_no_gaps(access: Access, options: Options, way_out: str) -> None:
             count=found[0].removal.events,
             **details_of(found),
         )
-
-
-async def _has_deleted(access: Access, options: Options, source: EventSource, first: int) -> bool:
-    """A record without types does not say whether its events precede the position `first`."""
-    if first == 1:
-        return True
-    feed = access.feed
-    history = current_history(await feed.lineage(source))
-    while True:
-        span = await feed.follow(source, first, options.selection, _PAGE, waits=False, history=history)
-        if span.deleted or span.reaches_the_end:
-            return span.deleted > 0
-        first = span.next

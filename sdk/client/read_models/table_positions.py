@@ -38,6 +38,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.stream_names.group_filter import Definition
 from allsource.storage.model.stream_names.groups import committed_mark, own_table_mark
 from allsource.storage.subscriptions.subscription import OnDeleted
 
@@ -149,12 +150,13 @@ class _TablePosition(ClaimPosition):
             async with member.converting:
                 await self.table.convert(group, partition, origin)
 
-    async def prepare(self, access: Access, store: ConsumerStore, claim: Claim) -> None:
+    async def prepare(self, access: Access, store: ConsumerStore, claim: Claim, stored: Definition) -> None:
         group, partition = self._member.options.group, claim.partition
+        self._wider = [each.wider for each in stored.narrowings]
         self._removals = Removals(store, partition, access.feed.partition_count)
         if self._member.can_convert:
-            stored = None if claim.is_first else await store.read_mark(partition, committed_mark(group))
-            self._recording = claim, 0 if stored is None else stored.generation
+            mark = None if claim.is_first else await store.read_mark(partition, committed_mark(group))
+            self._recording = claim, 0 if mark is None else mark.generation
         elif access.can_move:
             with suppress(MarkRefused):  # a later claim has set it
                 await store.move_marks(partition, [Mark(own_table_mark(group), 1, claim.generation)])
@@ -199,7 +201,14 @@ class _TablePosition(ClaimPosition):
     async def open(self, claim: Claim, parking: Parking) -> None:
         await super().open(claim, parking)
         self._erasures = Erasures(
-            self._member.options, self.table, claim, parking, self._horizon, self._history, self._removals
+            self._member.options,
+            self.table,
+            claim,
+            parking,
+            self._horizon,
+            self._history,
+            self._removals,
+            self._wider,
         )
 
     async def admits(self, event: Event, store: ConsumerStore) -> bool:

@@ -28,7 +28,7 @@ from allsource.storage.model.stream_names.groups import CREATED, DELETED, group_
 from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX, each_prefix
 
 WIDENINGS_MAX = 16
-"""How many narrower filters a definition remembers."""
+"""How many narrower filters a definition remembers, and how many wider ones."""
 DEFINITIONS_MAX = 64
 """How far retention looks back for a group's last filter."""
 
@@ -71,11 +71,17 @@ EVERYTHING = GroupFilter(notices=True)
 """The widest filter, which stands in for one that is not stored."""
 
 
-class RolledBack(msgspec.Struct, frozen=True):
-    """The wider filter that a read model had before a rollback, and its positions then."""
+class Narrowing(msgspec.Struct, frozen=True):
+    """A change of a read model's filter. Its table keeps the rows of events that only `wider` selects."""
 
-    filter: GroupFilter
+    wider: GroupFilter
+    narrower: GroupFilter
     positions: tuple[int, ...]
+    """The table's position in each partition then."""
+
+    def position_in(self, partition: int) -> int:
+        """It is 0 if a move has changed the partitions."""
+        return self.positions[partition] if partition < len(self.positions) else 0
 
 
 class Definition(msgspec.Struct, frozen=True):
@@ -89,21 +95,33 @@ class Definition(msgspec.Struct, frozen=True):
     ordered: bool = False
     former: GroupFilter | None = None
     """While `filter` is on trial, the one with which the group has reached its positions."""
-    rolled_back: RolledBack | None = None
+    forgotten: GroupFilter | None = None
+    """After a reset of the filter, the one before."""
+    narrowings: tuple[Narrowing, ...] = ()
+    """The latest ones since the read model was rebuilt."""
+
+    @property
+    def last_used(self) -> GroupFilter | None:
+        """The filter with which the group has reached its positions."""
+        return self.former or self.filter or self.forgotten
+
+    def without_filter(self) -> Definition:
+        """The definition after a reset of the filter."""
+        return Definition(forgotten=self.last_used, narrowings=self.narrowings)
 
     def replaced_by(self, new: Definition) -> Definition:
         """The new definition, on trial if it selects further events."""
         former = self.former or self.filter
         is_safe = former is None or new.filter is None or former.covers(new.filter)
-        rolled_back = new.rolled_back or self.rolled_back
-        return msgspec.structs.replace(new, former=None if is_safe else former, rolled_back=rolled_back)
+        return msgspec.structs.replace(new, former=None if is_safe else former, narrowings=self.narrowings)
 
     def after_trial(self, *, has_passed: bool) -> Definition:
         """The definition with its filter confirmed, or with the former one."""
         if has_passed:
             return msgspec.structs.replace(self, former=None)
         earlier = tuple(takewhile(lambda each: each != self.former, self.widened_from))
-        return Definition(self.by, self.former, earlier, self.ordered, rolled_back=self.rolled_back)
+        narrowings = tuple(each for each in self.narrowings if each.narrower != self.filter)
+        return Definition(self.by, self.former, earlier, self.ordered, narrowings=narrowings)
 
     def widened_to(self, member: str, wanted: GroupFilter) -> Definition:
         """The definition with a filter that covers the stored one."""

@@ -50,7 +50,7 @@ class History:
         self.table = SqliteTable(self.database)
         self.events, self.types, self.steps = [], NARROW, []
         self.member = self.task = None
-        self.exists = self.is_paused = False
+        self.exists = self.is_paused = self.was_wide = False
         self.absent, self.accepted = set(), set()
         """The events of the streams that were deleted before it began, and the accepted gaps."""
         self.unseen = set()
@@ -150,7 +150,7 @@ class History:
             await self.client.erase(events[0].stream, None if is_whole else [events[0].version])
             self.erased_streams.add(events[0].stream)
             for event in events:
-                if event in self.stored_in("calls") & self.selected() and not event.is_erased:
+                if event in self.stored_in("calls") and not event.is_erased:
                     self.owed_notices.add(event)
                 event.is_erased = True
 
@@ -243,6 +243,7 @@ class History:
         await self.settle(accepts=True)
         await self.stop()
         before, self.types = self.unhandled(), WIDE if self.types == NARROW else NARROW
+        self.was_wide = True
         self.refiltered |= {event.stream for event in self.events if event.is_erased}
         missed = self.unhandled() - before  # it has caught up, so it has passed them
         if (error := await self.start()) is None:
@@ -295,6 +296,9 @@ class History:
         if self.on_erased is None:
             # The store cannot show that the table lacks an event that was deleted after it began.
             in_doubt = {e for e in self.selected() - self.unseen if e.is_gone} | self.stored_in("calls")
+            in_doubt |= {
+                e for e in self.events if self.was_wide and e.type in WIDE
+            }  # it may have passed them
             assert {event.stream for event in self.owed_notices} <= subjects, "an erasure has no notice"
             allowed = self.erased_streams & {event.stream for event in in_doubt} | self.refiltered
             assert subjects <= allowed, "a needless notice"

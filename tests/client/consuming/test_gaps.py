@@ -20,7 +20,9 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer, gap_stop, retry_reports
 from allsource.cluster.consumer_groups import coordinator
+from allsource.storage.groups.erasure_progress import erasure_progress
 from allsource.storage.model.appends import decision
+from allsource.storage.model.arguments import NUMBER_MAX
 from tests.client.consuming.members import running, until_state
 from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
@@ -234,3 +236,43 @@ async def test_a_wider_filter_is_refused_after_a_rollback_only_for_the_events_si
     with pytest.raises(InvalidRequest) as raised:
         await asyncio.wait_for(bank.member(types=wide).run(), DEADLINE_S)
     assert (raised.value.details["reason"], raised.value.details["version"]) == ("filter_gap", 5)
+
+
+@on_a_node
+@pytest.mark.parametrize("resets", [False, True])
+async def test_an_erasure_reaches_the_rows_of_an_earlier_filter(bank, resets):
+    async def forget(notice, connection):
+        connection.execute("DELETE FROM paid WHERE stream = ?", [notice.stream])
+
+    async def progress():
+        return await erasure_progress(bank.client, "g", 1, [0], NUMBER_MAX)
+
+    for stream, kind in ("a-1", "Refunded"), ("b-1", "Paid"), ("b-2", "Paid"):
+        await bank.write(stream, kind)
+    await bank.client.erase("b-2")
+    await bank.write("a-2")
+    await bank.run(types=["Paid", "Refunded"], on_erased=forget)
+    if resets:
+        await bank.group.reset_filter()
+    await bank.run(prefix="a-", on_erased=forget)
+    await bank.client.erase("a-1")
+    await bank.run(prefix="a-", on_erased=forget)
+    assert (bank.rows, await progress()) == ([("b-1", 1), ("a-2", 1)], "clear")
+
+    await bank.client.erase("b-1")
+    assert await progress() == "narrowed"
+    await bank.member(prefix="a-").rebuild(bank.clear)
+    await bank.run(prefix="a-")
+    assert await progress() == "clear"
+
+
+async def test_a_removal_without_types_of_events_that_were_passed_is_no_gap(bank, monkeypatch):
+    monkeypatch.setattr(decision, "with_taken", lambda state, *_: replace(state, taken=None))
+    await bank.write("a")
+    await bank.write("pings", "Pinged")
+    await bank.run()
+    await bank.write("pings", "Pinged")
+    await bank.client.truncate("pings", before=2)
+    await bank.write("a")
+    await bank.run()
+    assert bank.rows == [("a", 1), ("a", 2)]
