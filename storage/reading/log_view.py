@@ -29,7 +29,7 @@ from allsource.storage.model.timer_state.timer_scan import Pausing, finished
 from allsource.storage.pacing import pacer_of
 from allsource.storage.reading.committed import began_with_kept_ids, was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
-from allsource.storage.reading.taking import TakingScans
+from allsource.storage.reading.taking import TakingScan
 from allsource.storage.reading.timers import DecodedRecords, record_at
 
 HEADS_MAX = 4096
@@ -95,7 +95,8 @@ class LogView:
         self._ids: dict[bytes, Place] = {}
         self._deletions: dict[str, DeletionState] = {}
         """The states that storage does not have yet."""
-        self._scans = TakingScans(indexes, partition)
+        self._scans: dict[str, dict[Deletion, TakingScan]] = {}
+        """By stream, the progress of the deletions that are not decided yet."""
         self._timers: dict[str, tuple[bytes, Place]] = {}
         """The timer records that storage does not have yet, by their marks."""
         self._records = DeletionRecords(indexes, partition)
@@ -125,7 +126,13 @@ class LogView:
 
     def taken_by(self, command: Deletion, last: int, *, may_pause: bool) -> tuple[Taken, ...] | None:
         """See `decision.DecisionLog.taken_by`."""
-        return self._scans.until(command, self.deletion(command.stream), last, may_pause=may_pause)
+        stream = command.stream
+        if stream not in self._scans and len(self._scans) >= HEADS_MAX:  # of abandoned requests
+            del self._scans[next(iter(self._scans))]
+        scans = self._scans.setdefault(stream, {})
+        if command not in scans:
+            scans[command] = TakingScan(self._indexes, self.partition, stream, self.deletion(stream))
+        return scans[command].until(last, may_pause=may_pause)
 
     def timers(self, stream: str) -> tuple[StreamTimers, Place]:
         """See `timer_records.TimerLog.timers`."""
@@ -257,7 +264,7 @@ class LogView:
     def _deleted(self, packed: bytes, index: int) -> None:
         command, state = record_in(Chunk(1, len(packed), PLAIN, packed))
         self._deletions[command.stream] = state.with_archive(bitmaps_of(command.stream, self.mark))
-        self._scans.end(command.stream)
+        self._scans.pop(command.stream, None)
         version, _ = self.head(command.stream)
         self._heads[command.stream] = (state.head_version(abs(version)), index)
 

@@ -1,102 +1,118 @@
 """Finds the types of the events that a deletion takes from a log (`model.deletion.taken`).
 
 It reads the entry of each of their appends, in the write path. So it works in short steps, between which
-other appends are decided, and it stops at a limit.
+other appends are decided, and it stops at a limit. An entry can hold a thousand appends. Of such entries,
+it decodes only those with the first and the last append of each kind.
 """
 
 from collections.abc import Iterator
 
+import msgpack
+
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import unpack_chunks
-from allsource.storage.model.deletion.deletions import Deletion, DeletionState
-from allsource.storage.model.deletion.taken import Taken, combined, unknown
-from allsource.storage.model.entry import Entry, LocatedPart
-from allsource.storage.model.recent import Recent
-from allsource.storage.pacing import Interrupted
+from allsource.storage.model.deletion.deletions import DeletionState
+from allsource.storage.model.deletion.taken import KINDS_MAX, Taken, combined, unknown
+from allsource.storage.model.entry import Entry, LocatedPart, heads_of
+from allsource.storage.model.log import StreamSlice
+from allsource.storage.pacing import Interrupted, pacer_of
 from allsource.storage.reading.runs import StreamSequence, part_of
 
-STEP_WORK = 64
-"""The work of a step, in small appends. It takes about a millisecond."""
-STEPS_MAX = 2000
+STEP_WORK = 32
+"""The work of a step, in small appends."""
+STEPS_MAX = 4000
 """The types of the events that are left after this many steps are unknown."""
-_BYTES_PER_WORK, _EVENTS_PER_WORK = 8 << 10, 16
+_BYTES_PER_WORK, _EVENTS_PER_WORK = 16 << 10, 16
 """How much of an entry is decoded, and how many events are unpacked, in the time of a small append."""
-_STREAMS_MAX = 4096
-_SHARED_BYTES = 1 << 20
+_DISK_S = 0.002
+"""A step ends when it has waited this long for the disk."""
+_APPENDS_DECODED_MAX = 8
+
+type _Kind = tuple[tuple[str, ...], bool]
+"""A part's types, and whether it has labels."""
 
 
-class TakingScans:
-    """The progress of a partition's deletions that are not decided yet. Streams that were written together
-    are often deleted together, so their scans share the decoded entries."""
+def kind_in(record: bytes, stream: str, piece: StreamSlice) -> _Kind | None:
+    """The kind of a part, found by its first three fields in a verified record. None in doubt."""
+    heads, start = heads_of(record), msgpack.packb([stream, piece.first_version, piece.count])[1:]
+    at = heads.find(start)
+    if at < 1 or heads.find(start, at + 1) >= 0:
+        return None
+    unpacker = msgpack.Unpacker(use_list=False)
+    unpacker.feed(heads[at - 1 :])
+    match unpacker.unpack():
+        case (_, _, _, _, _, tuple(types), _, *labels):
+            return types, any(labels)
+    return None
 
-    def __init__(self, store: Storage, partition: int) -> None:
-        self._store, self._partition = store, partition
-        self._scans: dict[str, dict[Deletion, _Scan]] = {}
-        self._entries: Recent[int, Entry] = Recent(_SHARED_BYTES, lambda entry: entry.memory_bytes)
 
-    def until(
-        self, command: Deletion, state: DeletionState, last: int, *, may_pause: bool
-    ) -> tuple[Taken, ...] | None:
-        """The summaries of a stream with this state, from its first version to `last`. None if that takes
-        another step, as it does for events that are not written yet. Raises `Corrupt` and `Interrupted`."""
-        if command.stream not in self._scans and len(self._scans) >= _STREAMS_MAX:  # of abandoned requests
-            del self._scans[next(iter(self._scans))]
-        scans = self._scans.setdefault(command.stream, {})
-        if (scan := scans.get(command)) is None:
-            scan = scans[command] = _Scan(
-                StreamSequence(self._store, self._partition, command.stream), state
-            )
-        if scan.next <= last and may_pause and scan.steps < STEPS_MAX:
-            self._step(scan, last)
-            if scan.next <= last:
+class TakingScan:
+    """Summarizes the events of a stream that has this state, from its first version on."""
+
+    def __init__(self, store: Storage, partition: int, stream: str, state: DeletionState) -> None:
+        self._store, self._partition, self._stream, self._state = store, partition, stream, state
+        self._sequence = StreamSequence(store, partition, stream)
+        self._next = state.first_version
+        self._steps = self._work = 0
+        self._found: list[Taken] = []
+        self._has_large_entries = False
+        self._newest: dict[_Kind, StreamSlice | None] = {}
+        """For each kind of which a whole part is in `_found`, the newest one that is not."""
+
+    def until(self, last: int, *, may_pause: bool) -> tuple[Taken, ...] | None:
+        """The summaries up to a version, or None if that takes another step. It also pauses for events that
+        are not written yet. Raises `Corrupt` and `Interrupted`."""
+        if self._next <= last and may_pause and self._steps < STEPS_MAX:
+            self._step(last)
+            if self._next <= last:
                 return None
-        return scan.found if scan.next > last else (*scan.found, unknown())
+        for kind, piece in self._newest.items():
+            if piece is not None:
+                self._decode(piece, piece.first_version, last)
+                self._newest[kind] = None
+        return combined(self._found if self._next > last else [*self._found, unknown()])
 
-    def end(self, stream: str) -> None:
-        """Forget a stream's scans, because its state has changed."""
-        self._scans.pop(stream, None)
-        if not self._scans:
-            self._entries.clear()
-
-    def clear(self) -> None:
-        """Forget everything, because the log may have been truncated."""
-        self._scans.clear()
-        self._entries.clear()
-
-    def _step(self, scan: _Scan, last: int) -> None:
-        found, work, began = list(scan.found), 0, scan.next
+    def _step(self, last: int) -> None:
+        pacer, began, self._work = pacer_of(self._store), self._next, 0
+        until_s = pacer.waited_s() + _DISK_S
         try:
-            most = min(STEP_WORK, last + 1 - scan.next)
-            for piece in scan.sequence.slices(scan.next, forward=True, slices_max=most):
-                if piece.first_version > last or work >= STEP_WORK:
-                    scan.next = max(scan.next, piece.first_version)
+            most = min(STEP_WORK, last + 1 - began)
+            for piece in self._sequence.slices(began, forward=True, slices_max=most):
+                if piece.first_version <= last:
+                    self._take(piece, last)
+                self._next = min(piece.first_version + piece.count, last + 1)
+                if self._next > last or self._work >= STEP_WORK or pacer.waited_s() > until_s:
                     break
-                if (entry := self._entries[piece.index]) is None:
-                    (entry,) = self._store.entries_at(self._partition, [piece.index])
-                    self._entries.put(piece.index, entry)
-                    work += entry.memory_bytes // _BYTES_PER_WORK
-                located = part_of(scan.sequence, entry, piece)
-                found += scan.taken_from(entry, located, last)
-                work += 1 if len(located.part.types) == 1 else 1 + piece.count // _EVENTS_PER_WORK
-                scan.next = min(piece.first_version + piece.count, last + 1)
         except Interrupted:
-            if scan.next == began:
+            if self._next == began:
                 raise
-        scan.found, scan.steps = combined(found), scan.steps + 1
+        self._found, self._steps = list(combined(self._found)), self._steps + 1
 
+    def _take(self, piece: StreamSlice, last: int) -> None:
+        self._work += 1
+        low, high = piece.first_version, piece.first_version + piece.count - 1
+        is_whole = self._next <= low and high <= last and not self._state.blanks(low, high)
+        if is_whole and self._has_large_entries:
+            (record,) = self._store.records(self._partition, piece.index, piece.index, 1)
+            if (kind := kind_in(record, self._stream, piece)) is not None and kind in self._newest:
+                self._newest[kind] = piece
+                return
+        part = self._decode(piece, self._next, last).part
+        if is_whole and len(self._newest) < KINDS_MAX:
+            self._newest[part.types, bool(part.labels)] = None
 
-class _Scan:
-    """The progress of one command."""
+    def _decode(self, piece: StreamSlice, first: int, last: int) -> LocatedPart:
+        (entry,) = self._store.entries_at(self._partition, [piece.index])
+        located = part_of(self._sequence, entry, piece)
+        self._found += self._taken_from(entry, located, first, last)
+        self._has_large_entries = len(entry.appends) > _APPENDS_DECODED_MAX
+        self._work += entry.memory_bytes // _BYTES_PER_WORK
+        self._work += piece.count // _EVENTS_PER_WORK * (len(located.part.types) > 1)
+        return located
 
-    def __init__(self, sequence: StreamSequence, state: DeletionState) -> None:
-        self.sequence, self._state = sequence, state
-        self.next = state.first_version
-        self.steps = 0
-        self.found: tuple[Taken, ...] = ()
-
-    def taken_from(self, entry: Entry, located: LocatedPart, last: int) -> Iterator[Taken]:
+    def _taken_from(self, entry: Entry, located: LocatedPart, first: int, last: int) -> Iterator[Taken]:
         part, time_us, is_erased = located.part, entry.timestamp_us, self._state.blanks
-        low, high = max(self.next, part.first_version), min(last, part.last_version)
+        low, high = max(first, part.first_version), min(last, part.last_version)
         to_position = located.first_position - part.first_version
         labelled_in = int(bool(part.labels))
         if len(part.types) == 1 and not is_erased(low, high):
