@@ -129,7 +129,7 @@ async def test_a_decision_sees_the_appends_that_are_not_written_yet(disk):
             events.append("c", event()), events.delete("c"), events.append("c", event(), "no_stream")
         )
         assert [each.version for each in await events.read_stream("c")] == [2]
-        assert len(disk.writes) == 4
+        assert len(disk.writes) == 5, "the deletion reads the type of the event before it"
 
 
 async def test_a_failed_write_fails_its_appends_and_decides_nothing(disk):
