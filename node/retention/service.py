@@ -366,8 +366,8 @@ class Retention:
         pause_us = PAUSE_US
         try:
             async with self._lock:
-                if self._suspension.is_retention_waiting():
-                    self._learn(await self._suspension.policies())
+                if (waiting := await self._suspension.waiting_policies()) is not None:
+                    self._learn(waiting)
                 else:
                     await self._round()
             pause_us = max(PAUSE_US, 3 * self._preparation_us)

@@ -21,7 +21,7 @@ from allsource.storage.model.appends.append import policy_request
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY
-from allsource.storage.model.recovery.restores import WAITING, WAITS_SINCE, must_suspend
+from allsource.storage.model.recovery.restores import WAITING, WAITS_SINCE, WaitingPolicies, must_suspend
 
 
 class Suspension:
@@ -32,14 +32,21 @@ class Suspension:
     ) -> None:
         self._storage, self._core, self._submit = storage, core, submit
         self._may_wait = bool(storage.get_meta(WAITS_SINCE))
-        if self.is_retention_waiting():
+        self._waiting = WaitingPolicies()
+        if self._is_retention_waiting():
             log.warning("retention is postponed", reason=WAITING)
         self._history = int(storage.get_meta(SUSPENDING_HISTORY) or 0)
         self._had_timers = self._history != 0 and has_timers(storage)
         self._lock = asyncio.Lock()
 
-    def is_retention_waiting(self) -> bool:
-        """Whether background rounds still wait after an interruption."""
+    async def waiting_policies(self) -> StoredPolicies | None:
+        """The `policies`, if background rounds still wait after an interruption."""
+        if not self._is_retention_waiting():
+            return None
+        stored = await self.policies()
+        return stored if self._waiting.still_wait(stored.policies, is_recorded=True) else None
+
+    def _is_retention_waiting(self) -> bool:
         self._may_wait = self._may_wait and is_retention_waiting(self._storage)
         return self._may_wait
 

@@ -39,7 +39,7 @@ from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.deletion.retention import Policies
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.storage.model.partition import partition_of_tag
-from allsource.storage.model.recovery.restores import WAITING
+from allsource.storage.model.recovery.restores import WAITING, WaitingPolicies
 from allsource.storage.snapshot_removal import PROGRESS_KEY
 
 DEDUPLICATION_WINDOW_S = 86_400.0
@@ -102,7 +102,7 @@ class ScavengeScheduler:
             )
         self._scavenge = scavenge
         self._policies = policies
-        self._is_waiting, self._was_waiting = is_waiting, False
+        self._is_waiting, self._was_waiting, self._waiting = is_waiting, False, WaitingPolicies()
         self._clock_us = clock_us
         self._window_us = int(window_s * 1_000_000)
         self.turn: Callable[[bool], AbstractAsyncContextManager[bool]] = lambda _: nullcontext(True)
@@ -167,15 +167,15 @@ class ScavengeScheduler:
     async def _run(self, *, is_thorough: bool) -> ScavengeResult:
         async with self._lock:
             policies, now_us = await self._policies(), self._clock_us()
-            if policies and not is_thorough and await self._must_wait():
+            if policies and not is_thorough and await self._must_wait(policies):
                 policies = ()
             self._working_since = monotonic()
             return await self._scavenge(
                 Run(policies, now_us, now_us - self._window_us, is_thorough, self._pause)
             )
 
-    async def _must_wait(self) -> bool:
-        waits = await self._is_waiting()
+    async def _must_wait(self, policies: Policies) -> bool:
+        waits = self._waiting.still_wait(policies, is_recorded=await self._is_waiting())
         if waits and not self._was_waiting:
             _log.warning("%s", WAITING)
         self._was_waiting = waits

@@ -162,7 +162,8 @@ async def test_the_command_suspends_a_disk_snapshot(opened, tmp_path):
 
 
 @alone
-async def test_after_a_reboot_timers_fire_and_retention_waits_for_a_while(opened, reboot, monkeypatch):
+@pytest.mark.parametrize("end", ["time", "new policy"])
+async def test_after_a_reboot_timers_fire_and_retention_waits_for_a_while(opened, reboot, monkeypatch, end):
     monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.01)
     monkeypatch.setattr("allsource.node.retention.service.PAUSE_US", 10_000)
     monkeypatch.setattr("allsource.node.retention.service.ROUND_INTERVAL_US", 10_000)
@@ -188,7 +189,10 @@ async def test_after_a_reboot_timers_fire_and_retention_waits_for_a_while(opened
         refusals.clear()
         await until(has_waited)
         assert not await has_expired()
-        monkeypatch.setattr(restores, "RETENTION_WAIT_S", 0)
+        if end == "time":
+            monkeypatch.setattr(restores, "RETENTION_WAIT_S", 0)
+        else:
+            await store.set_retention([RetentionPolicy(each, max_count=1) for each in ("log", "other")])
         await until(has_expired)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from allsource.storage.model.deletion.retention import StoredPolicies
+from allsource.storage.model.deletion.retention import Policies, StoredPolicies
 
 RETENTION_WAIT_S = 900.0
 """How long retention waits after an interruption."""
@@ -87,3 +87,20 @@ def retention_waits(since: bytes, now_s: float) -> bool:
     """Whether the wait with this value of `WAITS_SINCE` still lasts. A clock that has stepped back does
     not prolong it without bound."""
     return abs(now_s - float(since)) < RETENTION_WAIT_S
+
+
+class WaitingPolicies:
+    """The policies that a process has found waiting. A user who changes them has seen their effect."""
+
+    def __init__(self) -> None:
+        self._first: Policies | None = None
+        self._have_changed = False
+
+    def still_wait(self, policies: Policies, *, is_recorded: bool) -> bool:
+        """Whether these policies wait. `is_recorded` is the result of `retention_waits`."""
+        if not is_recorded:
+            self._first, self._have_changed = None, False
+        elif self._first is None:
+            self._first = policies
+        self._have_changed |= is_recorded and policies != self._first
+        return is_recorded and not self._have_changed
