@@ -61,8 +61,9 @@ from allsource.storage.model.deletion.retention import (
     policy_for,
     policy_scope,
 )
+from allsource.storage.model.deletion.taken import READING_TYPES
 from allsource.storage.model.entry import Entry, LocatedPart
-from allsource.storage.model.errors import AllsourceError, Unavailable
+from allsource.storage.model.errors import AllsourceError, Overloaded, Unavailable
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.history import unstamped
 from allsource.storage.model.partition import POLICY_STREAM, partition_of, partition_of_tag
@@ -483,7 +484,15 @@ class Retention:
             await call(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)
             self.deleted_events += expired.events
 
-        await gather_all(map(truncate, batch))
+        async def truncate_in_time(expired: Expired) -> None:
+            while True:
+                try:
+                    return await truncate(expired)
+                except Overloaded as error:
+                    if error.details.get("reason") != READING_TYPES:
+                        raise
+
+        await gather_all(map(truncate_in_time, batch))
         batch.clear()
         return True
 

@@ -29,8 +29,8 @@ from allsource.storage.model.stream_names.group_filter import EVERYTHING
 from allsource.storage.model.stream_names.groups import emptied_mark
 from allsource.storage.model.stream_names.namespaces import Namespaces
 
-RECORDS_MAX = 2000
-"""How many deletion records of a partition a receipt examines. Older ones may have deleted anything."""
+RECORDS_MAX = 200_000
+"""How many deletion records a receipt examines, in all partitions. Older ones may have deleted anything."""
 _CONFIRMED = "erasure:confirmed/"
 _AT = "@"
 
@@ -151,7 +151,7 @@ class DeletedLabels:
             records = self._store.stream(deletions_stream(partition, self._count), backward=True)
             async with aclosing(records):
                 async for record in records:
-                    if len(times) == RECORDS_MAX:
+                    if len(times) >= RECORDS_MAX / self._count:
                         unread = record.version
                         break
                     times.append((record.version, record.timestamp_us))

@@ -107,8 +107,8 @@ def _deleted_labels(covered: ReceiptId, confirmation: str) -> tuple[str, str]:
     return (
         "it may have handled labelled events that were deleted before an erasure by label, which does not"
         " find those",
-        f"{_REBUILD}. Or remove what it has of the erased labels yourself, and run `allsource receipt"
-        f" {covered} --destroyed {quote(confirmation)}`",
+        f"{_REBUILD} (with --skip-deleted if it has gaps). Or remove what it has of the erased labels"
+        f" yourself, and run `allsource receipt {covered} --destroyed {quote(confirmation)}`",
     )
 
 

@@ -16,6 +16,7 @@ from allsource.storage.model.appends.append import (
     partition_of_append,
 )
 from allsource.storage.model.appends.append_results import result_of_retry
+from allsource.storage.model.appends.conditions import Unfinished
 from allsource.storage.model.appends.decision import (
     DuplicateIds,
     ExpectationFailed,
@@ -73,7 +74,11 @@ class Writer:
 
     def decide(self, request):
         assert partition_of_append(request, PARTITIONS) == P
-        return decide(request, check_append(request, Limits()), self.log, may_skip=True)
+        log, checked = self.log, check_append(request, Limits())
+        decision = decide(request, checked, log, may_skip=True)
+        while isinstance(decision, Unfinished):
+            decision = decide(request, checked, log, may_skip=True, checked_to=decision.checked_to)
+        return decision
 
     def write(self, *requests):
         """Store independent requests in one entry. Returns the rejections."""

@@ -36,6 +36,7 @@ from allsource.storage.model.appends.decision import (
     ExpectationFailed,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletion.taken import READING_TYPES
 from allsource.storage.model.entry import NewAppend
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -250,11 +251,14 @@ class Batcher:
     def resume_search(self, context: AppendContext, search: Searching, *, ok: bool) -> None:
         """Handle the result of the read barrier for a step of a search, and queue the next."""
         is_late = 2 * self._clock.now_us() > context.started_us + context.deadline_us
+        command = deletion_in(context.request)
         if not ok:
             self._responder.retry(context)
-        elif is_late and deletion_in(context.request) is None:
+        elif is_late and command is None:
             self._responder.refuse(context, _too_far_behind(search.checked_to))
-        elif context.reply is not None:  # a late deletion leaves the remaining types unknown
+        elif is_late and command is not None and command.by_retention:  # a retry continues the search
+            self._responder.refuse(context, Overloaded("the types are not all read", reason=READING_TYPES))
+        elif context.reply is not None:  # a user's late deletion leaves the remaining types unknown
             context.checked_to = NUMBER_MAX if is_late else search.checked_to
             context.timer_scan = search.scan
             self.submit(context)

@@ -151,9 +151,8 @@ async def check_no_gaps(access: Access, options: Options, way_out: str) -> None:
         first = await first_of(access.feed, source, options.start) if since_us(options) else 1
         positions, baseline = range(first, NUMBER_MAX), Baseline(created=NUMBER_MAX)
         found = await gaps.find(options.filter, positions, since_us=since_us(options), baseline=baseline)
-        return (
-            found if found and (first == 1 or await has_deleted(access, options, source, positions)) else []
-        )
+        is_sure = first == 1 and any(each.gap.types for each in found)
+        return found if is_sure or (found and await has_deleted(access, options, source, positions)) else []
 
     by_partition = await asyncio.gather(*map(gaps_in, _gaps_of(access, options)))
     if found := list(chain(*by_partition)):

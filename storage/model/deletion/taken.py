@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 UNKNOWN = ""
 """The type of events whose types were not recorded. No event has it."""
+READING_TYPES = "reading_types"
+"""The reason of an `Overloaded` for a truncation by retention that needs another request."""
 KINDS_MAX = 64
 """With more summaries than this, the oldest ones lose their types."""
 

@@ -15,14 +15,18 @@ from allsource.client import (
     Gap,
     InvalidRequest,
     NewEvent,
+    RetentionPolicy,
     SqliteTable,
     WaitTimeout,
 )
 from allsource.client.consuming import consumer, gap_stop, retry_reports
 from allsource.cluster.consumer_groups import coordinator
+from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.groups.erasure_progress import erasure_progress
 from allsource.storage.model.appends import decision
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletion.deletions import Deletion
+from allsource.storage.reading import taking
 from tests.client.consuming.members import running, until_state
 from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
@@ -193,7 +197,7 @@ async def test_a_removal_without_types_counts_as_selected(bank, monkeypatch):
     """As the records of 0.13 are."""
     with monkeypatch.context() as patch:
         patch.setattr(decision, "with_taken", lambda state, *_: replace(state, taken=None))
-        await bank.lose("pings", "Pinged")
+        await bank.lose("pings", "Pinged", "Paid")
         await bank.write("quote", "Quoted")
         await bank.client.delete("quote")
     with pytest.raises(EventsDeleted) as raised:
@@ -276,3 +280,40 @@ async def test_a_removal_without_types_of_events_that_were_passed_is_no_gap(bank
     await bank.write("a")
     await bank.run()
     assert bank.rows == [("a", 1), ("a", 2)]
+
+
+async def test_versions_that_an_import_has_skipped_count_as_selected_unless_their_stream_was_deleted(bank):
+    await bank.client._remove(Deletion("truncate", "a", before=4, skip_to=3), None)
+    await bank.client._remove(Deletion("truncate", "b", before=4, skip_to=3, deleted_at=3), None)
+    assert await bank.stops() == ["a"]
+
+
+@on_a_node
+async def test_retention_records_the_types_however_long_that_takes(bank, monkeypatch):
+    resume, late = Batcher.resume_search, []
+
+    def resume_late(batcher, context, search, *, ok):
+        late.append(search)
+        context.started_us = -context.deadline_us
+        resume(batcher, context, search, ok=ok)
+
+    monkeypatch.setattr(taking, "STEP_WORK", 1)
+    monkeypatch.setattr(Batcher, "resume_search", resume_late)
+    for _ in range(5):
+        await bank.write("pings", "Pinged")
+    await bank.client.set_retention([RetentionPolicy("pings", max_count=1)])
+    async with asyncio.timeout(DEADLINE_S):
+        while (await bank.client.stream_info("pings")).first_version < 5:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+    assert len(late) > 1
+    await bank.member().rebuild(bank.clear)
+
+
+@on_a_node
+async def test_a_rebuild_is_not_refused_while_the_log_still_shows_the_unknown_types(bank, monkeypatch):
+    monkeypatch.setattr(decision, "with_taken", lambda state, *_: replace(state, taken=None))
+    await bank.lose("pings", "Pinged")
+    await bank.write("a")
+    await bank.member().rebuild(bank.clear)
+    await bank.run()
+    assert bank.rows == [("a", 1)]
