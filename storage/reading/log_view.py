@@ -56,6 +56,7 @@ class LogView:
         "_labels",
         "_lineage",
         "_marks",
+        "_parts",
         "_records",
         "_scans",
         "_tagged",
@@ -93,6 +94,8 @@ class LogView:
         self._tagged: list[tuple[Part, NewAppend, int]] = []
         """The parts with a tag that storage does not have yet, each with its append and log index."""
         self._ids: dict[bytes, Place] = {}
+        self._parts: list[Part] = []
+        """All parts that storage does not have yet."""
         self._deletions: dict[str, DeletionState] = {}
         """The states that storage does not have yet."""
         self._scans: dict[str, dict[Deletion, TakingScan]] = {}
@@ -132,7 +135,8 @@ class LogView:
         scans = self._scans.setdefault(stream, {})
         if command not in scans:
             scans[command] = TakingScan(self._indexes, self.partition, stream, self.deletion(stream))
-        return scans[command].until(last, may_pause=may_pause)
+        unwritten = [part for part in self._parts if part.stream == stream]
+        return scans[command].with_unwritten(last, unwritten, may_pause=may_pause)
 
     def timers(self, stream: str) -> tuple[StreamTimers, Place]:
         """See `timer_records.TimerLog.timers`."""
@@ -247,6 +251,7 @@ class LogView:
         for part in new.append.parts:
             heads[part.stream] = (part.first_version + part.count - 1, index)
             ids[part.first_id] = place
+            self._parts.append(part)
             if part.first_tag_number:
                 tag, last = tag_of(part.stream), part.first_tag_number + part.count - 1
                 self._tags[tag] = (last, index)
@@ -285,6 +290,7 @@ class LogView:
     def written(self) -> None:
         """Note that storage now holds everything decided so far."""
         self._ids.clear()
+        self._parts.clear()
         self._deletions.clear()
         if self._timers:
             self._timers.clear()
@@ -315,6 +321,7 @@ class LogView:
         self._decoded.clear()
         self._records.clear()
         self._ids.clear()
+        self._parts.clear()
         self._is_ahead = False
 
 

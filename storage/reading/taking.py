@@ -5,7 +5,7 @@ other appends are decided, and it stops at a limit. An entry can hold a thousand
 it decodes only those with the first and the last append of each kind.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgpack
 
@@ -13,7 +13,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.deletion.taken import KINDS_MAX, Taken, combined, unknown
-from allsource.storage.model.entry import Entry, LocatedPart, heads_of
+from allsource.storage.model.entry import Entry, LocatedPart, Part, heads_of
 from allsource.storage.model.log import StreamSlice
 from allsource.storage.pacing import Interrupted, pacer_of
 from allsource.storage.reading.runs import StreamSequence, part_of
@@ -59,9 +59,28 @@ class TakingScan:
         self._newest: dict[_Kind, StreamSlice | None] = {}
         """For each kind of which a whole part is in `_found`, the newest one that is not."""
 
+    def with_unwritten(
+        self, last: int, unwritten: Sequence[Part], *, may_pause: bool
+    ) -> tuple[Taken, ...] | None:
+        """Like `until`, if the stream ends with these parts, which have no positions yet."""
+        parts = [
+            part for part in unwritten if self._next <= part.last_version and part.first_version <= last
+        ]
+        if (
+            found := self.until(parts[0].first_version - 1 if parts else last, may_pause=may_pause)
+        ) is None:
+            return None
+        after = max((each.last for each in found), default=0)
+        newest = [
+            Taken(each, after + 1, 0, 0, labelled_in=int(bool(part.labels)))
+            for part in parts
+            for each in part.types
+        ]
+        return combined([*found, *newest])
+
     def until(self, last: int, *, may_pause: bool) -> tuple[Taken, ...] | None:
-        """The summaries up to a version, or None if that takes another step. It also pauses for events that
-        are not written yet. Raises `Corrupt` and `Interrupted`."""
+        """The summaries up to a version, or None if that takes another step. Raises `Corrupt` and
+        `Interrupted`."""
         if self._next <= last and may_pause and self._steps < STEPS_MAX:
             self._step(last)
             if self._next <= last:

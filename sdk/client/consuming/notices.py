@@ -1,4 +1,4 @@
-"""Keeps from a read model's handler the erased events, and the notices that it has not asked for."""
+"""Keeps notices and erased events from a read model's handler that has not asked for notices."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def routing_notices(handler: Handler, options: Options) -> Handler:
 
     def route(given: Event | list[Event], second: object) -> Awaitable[object]:
         events = given if isinstance(given, list) else [given]
-        notice = next(map(Notice.of, filter(is_record, events)), None) if options.routes_notices else None
+        notice = next(map(Notice.of, filter(is_record, events)), None)
         if notice is None:  # only a replay brings an erased event, and it has a single event
             return _nothing() if events[0].erased else handler(given, second)
         if on_erased is None:
@@ -32,7 +32,7 @@ def routing_notices(handler: Handler, options: Options) -> Handler:
         is_wanted = notice.operation == "erase"
         return on_erased(notice, second) if callable(on_erased) and is_wanted else _nothing()
 
-    return handler if options.table is None else route
+    return route if options.routes_notices else handler
 
 
 async def _nothing() -> None:

@@ -844,7 +844,7 @@ async def admitted(
 ) -> list[Event]:
     """Those of the events just read that go on to the handler. `worker_of` takes a partition."""
     wanted = options.wanted(events)
-    if options.table is None:
+    if not options.routes_notices:
         return wanted
     return [
         event

@@ -91,11 +91,9 @@ class Erasures:
         order."""
         if not is_record(event):
             self._seen.append(event.position)
-            if self._options.routes_notices and self._options.on_erased is None:
+            if self._options.on_erased is None:
                 await self._stored_horizon()  # a successor may get the notice
             return False
-        if not self._options.routes_notices:
-            return True
         erased = await persist(partial(self._erased_by, event, store), given_up)
         if not (erased.positions or erased.taken):
             return False

@@ -20,6 +20,7 @@ from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.log_writer import ENTRY_APPENDS_MAX
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import ZSTD, pack_events
+from allsource.storage.model.deletion.deletions import decode_state
 from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.errors import (
     ConditionFailed,
@@ -30,6 +31,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.log import PartitionWrite
+from allsource.storage.model.partition import PARTITION_COUNT, deletions_stream, partition_of
 from allsource.storage.model.times import as_datetime
 from tests.waiting import DEADLINE_S, block_calls, until
 
@@ -129,7 +131,9 @@ async def test_a_decision_sees_the_appends_that_are_not_written_yet(disk):
             events.append("c", event()), events.delete("c"), events.append("c", event(), "no_stream")
         )
         assert [each.version for each in await events.read_stream("c")] == [2]
-        assert len(disk.writes) == 5, "the deletion reads the type of the event before it"
+        assert len(disk.writes) == 4
+        [record] = await events.read_stream(deletions_stream(partition_of("c"), PARTITION_COUNT))
+        assert [each.type for each in decode_state(record.metadata).taken] == [sent.type]
 
 
 async def test_a_failed_write_fails_its_appends_and_decides_nothing(disk):
