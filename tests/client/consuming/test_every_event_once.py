@@ -201,9 +201,8 @@ async def test_a_gap_that_opens_during_the_change_brings_the_former_filter_back(
 async def test_a_new_read_model_needs_consent_to_lack_deleted_events(client, view, kind):
     member = functools.partial(getattr(view, kind), client)
     await write(client, "Paid")
-    await client.delete(STREAMS[0])
-    await refusal(member(), EventsDeleted)
-    assert (view.counts, (await client.group("g").state()).filter) == ({}, None)
+    await client.truncate(STREAMS[0], before=2)
+    await refusal(member(on_deleted="raise"), EventsDeleted)
     await work(client, member(on_deleted="skip"))
     await client.group("g").reset_filter()
     await work(client, member())  # it is no longer new
@@ -229,7 +228,9 @@ async def test_a_wider_prefix_needs_consent_to_lack_deleted_events(client, view)
     await work(client, view.read_model(client, prefix="order-"))
     for stream in ("cart-1", STREAMS[0]):
         await client.delete(stream)
-    await refusal(view.read_model(client, prefix=["order-", "cart-"]), EventsDeleted)
+    assert (
+        await refusal(view.read_model(client, prefix=["order-", "cart-"]), InvalidRequest) == "filter_gap"
+    )
     await work(client, view.read_model(client, prefix=["order-", "invoice-"]))
     await work(client, view.read_model(client, prefix=["order-", "invoice-", "cart-"], on_deleted="skip"))
 
@@ -244,7 +245,7 @@ async def test_a_restored_read_model_needs_consent_to_lack_what_was_truncated_si
         await work(client, view.read_model(client))
         await client.truncate(STREAMS[0], before=before)
         for _ in range(2 * (before == 3)):
-            await refusal(restored.read_model(client), EventsDeleted)
+            await refusal(restored.read_model(client, on_deleted="raise"), EventsDeleted)
         async with running(restored.read_model(client, on_deleted="skip" if before == 3 else None)):
             await until(lambda: restored.counts == {"Paid": 20 - before})
 
@@ -292,7 +293,7 @@ async def test_a_new_read_model_with_a_start_time_needs_only_the_later_events(
     await until(lambda: datetime.now(UTC) > start)
     await client.append("order-0", [NewEvent.json("Paid") for _ in "ab"])
     await client.truncate("order-0", before=before)
-    member = view.read_model(client, start=start)
+    member = view.read_model(client, start=start, on_deleted="raise")
     if is_refused:
         with pytest.raises(EventsDeleted):
             await asyncio.wait_for(member.run(), DEADLINE_S)
