@@ -102,7 +102,7 @@ class LogView:
         """By stream, the progress of the deletions that are not decided yet."""
         self._timers: dict[str, tuple[bytes, Place]] = {}
         """The timer records that storage does not have yet, by their marks."""
-        self._records = DeletionRecords(indexes, partition)
+        self._records = DeletionRecords(indexes, partition, with_taken=True)
         self.lookups = self._records.lookups
         """Fetches every entry that the view reads. While it has a limit, a lookup can raise
         `LimitReached`."""

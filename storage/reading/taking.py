@@ -1,8 +1,8 @@
 """Finds the types of the events that a deletion takes from a log (`model.deletion.taken`).
 
 It reads the entry of each of their appends, in the write path. So it works in short steps, between which
-other appends are decided, and it stops at a limit. An entry can hold a thousand appends. Of such entries,
-it decodes only those with the first and the last append of each kind.
+other appends are decided, and it stops at a limit. An entry can hold a thousand appends, so a part far
+inside one is found without decoding the others. Its positions are then known only to be within that entry.
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,8 +12,8 @@ import msgpack
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.deletion.deletions import DeletionState
-from allsource.storage.model.deletion.taken import KINDS_MAX, Taken, combined, unknown
-from allsource.storage.model.entry import Entry, LocatedPart, Part, heads_of
+from allsource.storage.model.deletion.taken import Taken, combined, unknown
+from allsource.storage.model.entry import Entry, LocatedPart, Part, heads_of, span_of
 from allsource.storage.model.log import StreamSlice
 from allsource.storage.pacing import Interrupted, pacer_of
 from allsource.storage.reading.runs import StreamSequence, part_of
@@ -26,7 +26,8 @@ _BYTES_PER_WORK, _EVENTS_PER_WORK = 16 << 10, 16
 """How much of an entry is decoded, and how many events are unpacked, in the time of a small append."""
 _DISK_S = 0.002
 """A step ends when it has waited this long for the disk."""
-_APPENDS_DECODED_MAX = 8
+_PARTS_DECODED_MAX = 8
+"""The entry is decoded for a part with up to this many before it."""
 
 type _Kind = tuple[tuple[str, ...], bool]
 """A part's types, and whether it has labels."""
@@ -55,9 +56,6 @@ class TakingScan:
         self._next = state.first_version
         self._steps = self._work = 0
         self._found: list[Taken] = []
-        self._has_large_entries = False
-        self._newest: dict[_Kind, StreamSlice | None] = {}
-        """For each kind of which a whole part is in `_found`, the newest one that is not."""
 
     def with_unwritten(
         self, last: int, unwritten: Sequence[Part], *, may_pause: bool
@@ -85,10 +83,6 @@ class TakingScan:
             self._step(last)
             if self._next <= last:
                 return None
-        for kind, piece in self._newest.items():
-            if piece is not None:
-                self._decode(piece, piece.first_version, last)
-                self._newest[kind] = None
         return combined(self._found if self._next > last else [*self._found, unknown()])
 
     def _step(self, last: int) -> None:
@@ -111,27 +105,22 @@ class TakingScan:
         self._work += 1
         low, high = piece.first_version, piece.first_version + piece.count - 1
         is_whole = self._next <= low and high <= last and not self._state.blanks(low, high)
-        if is_whole and self._has_large_entries:
+        if is_whole and piece.part > _PARTS_DECODED_MAX:
             (record,) = self._store.records(self._partition, piece.index, piece.index, 1)
-            if (kind := kind_in(record, self._stream, piece)) is not None and kind in self._newest:
-                self._newest[kind] = piece
+            if (kind := kind_in(record, self._stream, piece)) is not None:
+                (types, has_labels), (start, count) = kind, span_of(record)
+                place = start + piece.part, start + count - 1, piece.timestamp_us
+                self._found += [Taken(each, *place, labelled_in=int(has_labels)) for each in types]
                 return
-        part = self._decode(piece, self._next, last).part
-        if is_whole and len(self._newest) < KINDS_MAX:
-            self._newest[part.types, bool(part.labels)] = None
-
-    def _decode(self, piece: StreamSlice, first: int, last: int) -> LocatedPart:
         (entry,) = self._store.entries_at(self._partition, [piece.index])
         located = part_of(self._sequence, entry, piece)
-        self._found += self._taken_from(entry, located, first, last)
-        self._has_large_entries = len(entry.appends) > _APPENDS_DECODED_MAX
+        self._found += self._taken_from(entry, located, last)
         self._work += entry.memory_bytes // _BYTES_PER_WORK
         self._work += piece.count // _EVENTS_PER_WORK * (len(located.part.types) > 1)
-        return located
 
-    def _taken_from(self, entry: Entry, located: LocatedPart, first: int, last: int) -> Iterator[Taken]:
+    def _taken_from(self, entry: Entry, located: LocatedPart, last: int) -> Iterator[Taken]:
         part, time_us, is_erased = located.part, entry.timestamp_us, self._state.blanks
-        low, high = max(first, part.first_version), min(last, part.last_version)
+        low, high = max(self._next, part.first_version), min(last, part.last_version)
         to_position = located.first_position - part.first_version
         labelled_in = int(bool(part.labels))
         if len(part.types) == 1 and not is_erased(low, high):

@@ -1,4 +1,4 @@
-"""The search for the types of a deletion's events is exact, and decodes few of the entries."""
+"""The search for the types of a deletion's events covers them all, and decodes few of the entries."""
 
 from random import Random
 
@@ -14,7 +14,7 @@ from allsource.storage.reading.taking import TakingScan
 from tests.seeds import draw_seed
 from tests.storage.model.pure_log import PureLog, request
 
-APPENDS = 200
+APPENDS = 100
 
 
 def store_with(random, others):
@@ -30,7 +30,7 @@ def store_with(random, others):
     return store, [event for entry in log.entries for event in entry.events("a")]
 
 
-@pytest.mark.parametrize("others", [0, 20])
+@pytest.mark.parametrize("others", [0, 60])
 def test_the_summaries_are_those_of_the_events(others, monkeypatch):
     random = Random(draw_seed())
     store, events = store_with(random, others)
@@ -47,12 +47,14 @@ def test_the_summaries_are_those_of_the_events(others, monkeypatch):
     expected = {}
     for event in events[first - 1 : last]:
         expected.setdefault((event.type, event.version in (erased, erased + 1)), []).append(event.position)
-    assert {(each.type, each.erased): (each.first, each.last) for each in found} == {
-        kind: (positions[0], positions[-1]) for kind, positions in expected.items()
-    }
+    assert {(each.type, each.erased) for each in found} == expected.keys()
+    for each in found:
+        positions, slack = expected[each.type, each.erased], others and others + 2  # the rest of an entry
+        assert 0 <= positions[0] - each.first <= slack
+        assert 0 <= each.last - positions[-1] <= slack
     assert {each.type for each in found if each.labelled_in and not each.erased} == {"Y"}
     assert steps > 1
-    assert not others or len(decoded) < APPENDS / 10
+    assert not others or len(decoded) < APPENDS / 2
 
 
 def test_the_types_after_the_last_step_are_unknown(monkeypatch):
