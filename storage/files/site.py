@@ -1,7 +1,7 @@
 """Where a data directory's files are. A copy has the contents of its original, but another site.
 
 Older files that are written over a store's own keep their site. The file db/STARTED reveals them: each
-start creates it anew, and writes the file's own time of birth into it.
+start re-creates it, and writes the file's own creation time into it.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def is_overwritten(directory: DataDirectory) -> bool:
 
 
 def note_start(directory: DataDirectory) -> None:
-    """Create db/STARTED anew. A missing or empty file proves nothing, so it needs no sync, and may fail."""
+    """Re-create db/STARTED. A missing or empty file proves nothing, so it needs no sync, and may fail."""
     path = directory.database / _STARTED
     with suppress(OSError):
         path.unlink(missing_ok=True)

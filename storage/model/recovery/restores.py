@@ -1,7 +1,7 @@
 """Decides whether a store was restored, and what its timers and retention then do (rule 132).
 
 Each engine records `Facts` about where its data is, and later passes them to `continuity` together with
-those that it finds. No time, and no position in a log, takes part in that decision.
+those that it finds. No time, and no position in a log, affects that decision.
 """
 
 from __future__ import annotations
