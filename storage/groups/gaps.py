@@ -195,7 +195,18 @@ async def gaps_of_group(
     """The gaps at these positions of one of `count` partitions, for a caller that is no member. A group
     without a table has none, and a user who may not read the deletion records sees none."""
     kind = await store.read_mark(partition, table_mark(group))
-    if wanted is not None and (kind.position or not kind.generation):  # only a claim shows a table
-        with suppress(AccessDenied):
-            return await Gaps(store, group, partition, count).find(wanted, positions)
-    return []
+    if wanted is None or (kind.generation and not kind.position):
+        return []
+    # A first claim will pass over the streams that users have deleted by then.
+    baseline = None if kind.generation else Baseline(created=NUMBER_MAX)
+    try:
+        found = await Gaps(store, group, partition, count).find(wanted, positions, baseline=baseline)
+    except AccessDenied:
+        return []
+    return found if not found or kind.generation or await _may_have_table(store, group, count) else []
+
+
+async def _may_have_table(store: GroupReader, group: str, count: int) -> bool:
+    """Only a claim shows whether a group has a table."""
+    kinds = await asyncio.gather(*[store.read_mark(each, table_mark(group)) for each in range(count)])
+    return any(kind.position for kind in kinds) or not any(kind.generation for kind in kinds)

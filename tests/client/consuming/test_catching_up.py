@@ -11,11 +11,13 @@ from allsource.client import (
     EventNotHandled,
     InvalidRequest,
     NewEvent,
+    Unavailable,
     WaitTimeout,
 )
 from allsource.client.consuming import consumer, partition_worker
 from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model.deletion.stored_errors import CRASHED
+from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running, until_state
 from tests.node.users import grant, listed, token_of, write_users
@@ -112,6 +114,27 @@ async def test_only_events_that_the_handler_would_get_need_a_member(client):
     assert await obstacle(client) == "paused"
     with pytest.raises(InvalidRequest):
         await client.group("g").caught_up(timeout_s=0)
+
+
+@pytest.mark.parametrize("removal", ["deletion", "truncation"])
+async def test_a_group_without_a_table_has_no_gap_before_its_first_claim(client, monkeypatch, removal):
+    """A truncation is a gap for a new read model, so a claim of another partition must show the kind."""
+    unclaimed = {0, 1} if removal == "deletion" else {partition_of("s", 2)}
+    claim, claims = partition_worker.claim, []
+
+    async def claim_others(marks, group, partition, *arguments, **options):
+        if partition in unclaimed:
+            raise Unavailable("the partition has no leader")
+        claims.append(await claim(marks, group, partition, *arguments, **options))
+        return claims[-1]
+
+    monkeypatch.setattr(partition_worker, "claim", claim_others)
+    async with running(Member(client).consumer):
+        await caught_up(client)
+        await until(lambda: len(claims) + len(unclaimed) == 2)
+    await write(client, [1], "s")
+    await (client.delete("s") if removal == "deletion" else client.truncate("s", 2))
+    await caught_up(client)
 
 
 @pytest.mark.parametrize("ordered", [False, True])
