@@ -1,7 +1,5 @@
 """The pytest configuration that unit and integration tests share."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

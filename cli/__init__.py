@@ -27,8 +27,6 @@ JSON with `--json`; progress and errors go to standard error. The exit status is
 tracebacks are hidden by default.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -1,8 +1,6 @@
 """The commands' client for the nodes' HTTP API. It turns every way in which a request can fail into one
 error, `AdminError`, so that a command only decides what a failure means for its task."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Writes files atomically, without ever exposing a secret to other users."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -4,8 +4,6 @@ The order is `$ALLSOURCE_CONFIG`, `./allsource.yaml`, `./config/three-nodes.yaml
 is present cannot be used, the command fails, because the next one describes another cluster.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Finds a consistent cut of a running cluster, for checkpoints and backups (see `node.cut`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

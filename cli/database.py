@@ -1,7 +1,5 @@
 """What commands ask a PostgreSQL database directly, where they would ask a node's HTTP API."""
 
-from __future__ import annotations
-
 from time import time_ns
 
 from allsource.cli.database_rules import only_reads

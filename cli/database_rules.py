@@ -1,7 +1,5 @@
 """Which commands accept `--node postgresql://...`, and how errors avoid repeating its password."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Keeps two commands from using one file or directory at once. Only POSIX systems have these locks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """The event loop for commands: uvloop where available, as in the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Coroutine, Iterator

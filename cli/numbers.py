@@ -1,7 +1,5 @@
 """Percentiles, and number formats for command output."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

@@ -10,8 +10,6 @@
 `tests/cli/test_cli_design.py` checks them for every command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 A node may use the same disk. The command then stops early enough for the node to keep accepting appends.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

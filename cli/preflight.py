@@ -8,8 +8,6 @@ current directory, the node must not start with an empty store; it reports where
 them.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Sequence

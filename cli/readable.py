@@ -1,7 +1,5 @@
 """What a command reads if its user selects all streams, and may read only some."""
 
-from __future__ import annotations
-
 from allsource.cli.output import note
 from allsource.client import AccessDenied, Client
 from allsource.cluster.protocol.listing import granted_in

@@ -8,8 +8,6 @@ The caller authenticates with an access token or the client secret (from `--secr
 environment), or with a certificate. Without these, the secrets in the config file are used.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 """HTTP sessions for commands. They use TLS if the cluster does, and authenticate with the user's token or
 by signing each request with the cluster secret."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

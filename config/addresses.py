@@ -1,7 +1,5 @@
 """Hosts and addresses as text. Settings, sockets and the client share these functions."""
 
-from __future__ import annotations
-
 import ipaddress
 
 

@@ -9,8 +9,6 @@ checkpoint that is already deleted. A membership change applies only once, becau
 the cluster map. The same window is the allowed clock skew; a larger skew is reported to the caller.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import time

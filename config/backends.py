@@ -4,8 +4,6 @@ This table holds what must be known before a store is opened; an open store desc
 `storage.interface.Storage`. A new backend needs one line here and one in `storage.open`.
 """
 
-from __future__ import annotations
-
 from types import MappingProxyType
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The settings that nodes report to each other, so that the status can show where they differ."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 from allsource.config.fields import all_settings

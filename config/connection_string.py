@@ -5,8 +5,6 @@ The scheme of a URL may name a driver, as SQLAlchemy's do (`postgresql+psycopg:/
 parameters their meaning.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode

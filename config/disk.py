@@ -1,7 +1,5 @@
 """The settings that depend on the size of a node's disk."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from heapq import nlargest
 

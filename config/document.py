@@ -5,8 +5,6 @@ and `010` into 8. This module reads the composed nodes instead and lets the sche
 a node may be named `no`. Anchors and merge keys (`<<`) work.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The `durability` setting alone does not determine this: the memory backend has n
 PostgreSQL server share a disk.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from allsource.config.schema import Settings

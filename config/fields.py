@@ -4,8 +4,6 @@ The list is derived from the dataclasses in `schema`, so the loader, `describe` 
 reference page always agree with them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import MISSING, dataclass, fields
 from functools import cache

@@ -4,8 +4,6 @@ This is only a warning: group access may be intended, and an error would come to
 already read. Secrets in the environment are not checked.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat

@@ -9,8 +9,6 @@ encrypted and authenticated. What counts is the address that a node listens on, 
 advertises.
 """
 
-from __future__ import annotations
-
 from allsource.config.schema import NodeSettings, Settings
 from allsource.config.values import is_ip_address, is_loopback, is_unspecified, split_listen_address
 

@@ -9,8 +9,6 @@ file therefore lists only the first node, which is a founder of the cluster. The
 file reserves their ids and ports, the machine decides how many to run, and they join the cluster.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ that already runs with such text as its value. The loader rejects the text and n
 `{env: NAME}` for the variable, and `{literal: TEXT}` for the text.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

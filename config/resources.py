@@ -5,8 +5,6 @@ the process's own group or on any group above it, such as a slice, and the lowes
 one tree, version 1 a tree for each controller, and a machine can mix them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 Their file has the syntax of a cluster's, and no `nodes`. A key that only a node applies is an error.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ Links end up in a browser's history, so a token expires, and does not reveal the
 and an HMAC-SHA256 of that, which every node can verify without shared state. No token yields another.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 

@@ -3,8 +3,6 @@
 Notepad adds a byte order mark, PowerShell's `>` writes UTF-16 with one, and both end lines with CRLF.
 """
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

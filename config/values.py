@@ -7,8 +7,6 @@ loader accepts, what its error says is allowed, how `describe` prints the value,
 text is never shown; users see `allowed` instead.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass

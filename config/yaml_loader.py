@@ -1,7 +1,5 @@
 """PyYAML's loader, corrected for tabs, which it rejects even in JSON and at the end of a line."""
 
-from __future__ import annotations
-
 import re
 from math import inf
 

@@ -4,8 +4,6 @@ The account's state is derived from its events. A command loads the account, mak
 the resulting event at the version that it read. If another writer appended first, the command starts again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -3,8 +3,6 @@
 An old event is upcast to the current schema, and the type checker knows the types that reads return.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

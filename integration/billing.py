@@ -1,7 +1,5 @@
 """examples/billing as it runs in production: a web server and a worker, each a process of its own."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

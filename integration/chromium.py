@@ -1,7 +1,5 @@
 """How Playwright starts the machine's own Chromium. `scripts/deploy-tools` installs it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from typing import Any

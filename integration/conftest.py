@@ -1,7 +1,5 @@
 """Fixtures for the integration tests, including the check that no process is leaked."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack

@@ -8,8 +8,6 @@ directory, and carries its three standard streams. The new process answers with 
 This module runs as a program, so it imports nothing from the tests.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import json

@@ -9,8 +9,6 @@ These still start a new interpreter, and so cover the imports: tests that are ma
 need a shell, containers, installed wheels, and earlier releases.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -4,8 +4,6 @@ The harness reuses the drill's code (`allsource.cli`), so the tests exercise wha
 cluster with the `clusters` fixture, injects faults, and observes it through HTTP and the client library.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

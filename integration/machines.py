@@ -4,8 +4,6 @@ The namespaces have no names and no link to the real network, and they disappear
 root, `ip` (iproute2), and `unshare` and `nsenter` (util-linux).
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import shlex

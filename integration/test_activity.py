@@ -1,7 +1,5 @@
 """`GET /v1/cluster/activity` on real nodes, through a kill and a pause."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from integration.harness import Clusters, ask, wait_for, written_to

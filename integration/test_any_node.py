@@ -1,7 +1,5 @@
 """Three nodes from one config file, used over HTTP: any node can serve any request."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import uuid

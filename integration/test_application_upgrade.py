@@ -1,7 +1,5 @@
 """Applications of the previous release: with either library on the other's nodes, and in a deployment."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A backup of real nodes on PostgreSQL, of which one is killed meanwhile, restored into RocksDB."""
 
-from __future__ import annotations
-
 import structlog
 
 from allsource.cli.backup import copying

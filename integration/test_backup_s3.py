@@ -1,7 +1,5 @@
 """Backups in a real S3-compatible server, SeaweedFS, which runs on loopback."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`allsource bench --clients`: several processes make one result, and none outlives the command."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 CI runs a row of `interfaces`, and the comparison with a peer. It only loads the others, which are slow.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,8 +1,6 @@
 """The FastAPI example takes repeated requests. On PostgreSQL alone, its worker is killed, and its
 database is restored from a dump. It then moves to three nodes, loses one, and replaces its read model."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Checkpoints of every node of a cluster under write load, and their uses."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The `allsource` command as users run it: launched, queried and interrupted, never with a traceback."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The commands refuse a node that is older than the previous release, and say what to do."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

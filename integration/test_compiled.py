@@ -1,7 +1,5 @@
 """Compiled and pure Python nodes run in one cluster, and each reads the other's data directory."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

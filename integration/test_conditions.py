@@ -1,7 +1,5 @@
 """Twenty writers with random conditions, on real nodes whose leader is killed again and again."""
 
-from __future__ import annotations
-
 import asyncio
 
 from allsource.client import Client

@@ -1,7 +1,5 @@
 """`allsource launch --demo` with real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

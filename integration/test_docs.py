@@ -1,7 +1,5 @@
 """Runs the commands in `docs/` in order, and compares their output with what the pages show."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`allsource drill fill-disks` on real processes and real file systems."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

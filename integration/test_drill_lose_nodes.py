@@ -1,7 +1,5 @@
 """`allsource drill lose-nodes` on real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """The HTML report of a real drill, in a real browser."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Removals in a store of release 0.4, which has no archived erasures, and no ids of deleted events."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

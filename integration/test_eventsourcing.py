@@ -1,7 +1,5 @@
 """Runs the `eventsourcing` library's recorder tests against a cluster while leaders are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Every program in `examples/` runs unchanged against a real cluster and prints the expected output."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -3,8 +3,6 @@
 `go/go.mod` and `go/go.sum` pin the modules. The page's `go get` commands must leave them unchanged.
 """
 
-from __future__ import annotations
-
 import fcntl
 import shutil
 from collections.abc import Iterator

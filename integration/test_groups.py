@@ -1,7 +1,5 @@
 """Each event takes effect exactly once while consumer group workers and leaders are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Runs the worker of the guide "Workers in any language" while its node is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

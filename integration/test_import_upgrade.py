@@ -1,7 +1,5 @@
 """`import` continues a file that release 0.4 has imported, and checks its options."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """From an empty directory to a running cluster, with the commands that allsource itself prints."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The Java clients that openapi-generator makes from a node's OpenAPI document."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`examples/live_page.py` in a real browser: the page follows events while a node or its server dies."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

@@ -5,8 +5,6 @@ tests check which timeouts a failover waits for: a timeout that must not matter 
 test's own (`harness.DEADLINE_S` for requests).
 """
 
-from __future__ import annotations
-
 import fcntl
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """A running node whose files disappear exits, and keeps what can be kept."""
 
-from __future__ import annotations
-
 from allsource.node.replica.exit import EXIT_DAMAGED, EXIT_STORAGE
 from integration.harness import Clusters, append_body, ask
 from tests.waiting import DEADLINE_S

@@ -1,7 +1,5 @@
 """Lost nodes in a cluster that also has nodes of the previous release."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """allsource works with the oldest version of each dependency that pyproject.toml allows."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

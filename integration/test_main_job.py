@@ -1,7 +1,5 @@
 """The job that the features do together, as an operator runs it, with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Nodes join, leave and are replaced under write load: nothing is lost, and no append fails."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

@@ -4,8 +4,6 @@ RULES.md rule 9: a restarted node has lost its votes and its log, so it may neit
 The other nodes continue as long as they form a quorum without it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 

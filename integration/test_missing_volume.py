@@ -1,7 +1,5 @@
 """A single node does not found a second store where it had one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

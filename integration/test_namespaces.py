@@ -1,8 +1,6 @@
 """Two teams share three nodes. One floods its namespace and resets its group, while a node is killed. The
 other team's service notices nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

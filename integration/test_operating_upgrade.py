@@ -1,7 +1,5 @@
 """The undo of a deletion, beside a node of the previous release."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

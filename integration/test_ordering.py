@@ -1,7 +1,5 @@
 """Ordered readers deliver every event after its causes, on nodes whose clocks differ by up to 2 s."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """`allsource cluster found` with real nodes: a cluster starts with a machine missing, and only one does."""
 
-from __future__ import annotations
-
 import shutil
 
 import aiohttp

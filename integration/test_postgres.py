@@ -1,7 +1,5 @@
 """A cluster that stores its logs in PostgreSQL: the drill, and what SQL queries show afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

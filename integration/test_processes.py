@@ -1,7 +1,5 @@
 """Machines with several `processes`: their supervisor, changes of the count, drills and restores."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

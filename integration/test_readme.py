@@ -1,7 +1,5 @@
 """Runs the README, the tutorial and the examples of a node's backends as they are written."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

@@ -1,7 +1,5 @@
 """Two of three disks are lost, and the third node continues with the data that it has."""
 
-from __future__ import annotations
-
 import shutil
 from typing import Any
 

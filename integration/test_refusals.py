@@ -1,8 +1,6 @@
 """A real node rejects an unsafe start or connection with one clear line and a documented exit status, and
 changes nothing."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Callable

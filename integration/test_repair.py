@@ -1,7 +1,5 @@
 """A bit flips on a disk, and the node repairs itself from its peers without operator action."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """A cluster is lost, and a new one is restored from its checkpoints."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -5,8 +5,6 @@ incarnation and votes with the node that never had the event. The node that has 
 log that contradicts its own. Peers prevent this by remembering each other's starts.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 client library and command against both. Older ones are refused. The releases are built from git history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

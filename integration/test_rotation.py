@@ -1,7 +1,5 @@
 """Rolling changes under write load: rotating the cluster secret, and upgrading the version."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

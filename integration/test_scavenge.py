@@ -1,7 +1,5 @@
 """Erased data is found by no read, and after a scavenge in no file of any node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing, suppress

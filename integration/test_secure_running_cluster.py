@@ -1,7 +1,5 @@
 """Follows docs/operating/secure-running-cluster.md, and its way back, under native and HTTP load."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

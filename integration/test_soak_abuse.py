@@ -1,7 +1,5 @@
 """The soak ignores rejections, so it would not notice that its native abuse ends in the handshake."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Three machines, set up by the commands of `docs/operating/deploy.md`, lose no acknowledged event."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Timers on real nodes, while their leaders are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

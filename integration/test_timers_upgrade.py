@@ -1,7 +1,5 @@
 """Timers in a cluster that comes from release 0.4, which kept no history of them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Clusters with TLS and users: certificates, CAs and tokens are rotated under write load."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """`allsource tail`, `export` and `import` when they are interrupted or repeated, and when nodes die."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

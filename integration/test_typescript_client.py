@@ -1,7 +1,5 @@
 """The TypeScript client's own checks and tests, its generated types, and its package."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

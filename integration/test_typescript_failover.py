@@ -1,7 +1,5 @@
 """The installed package of the TypeScript client, in Node.js and Chromium, while nodes and workers die."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """What TypeScript and Python programs must agree on, and the test node that Python runs for TypeScript."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The installed package of the TypeScript client in other runtimes, in a bundle, and as CommonJS."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -1,8 +1,6 @@
 """Unauthenticated connections to a real node, with and without TLS: the node keeps serving, and its file
 descriptors, memory and log output stay bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

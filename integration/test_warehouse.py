@@ -1,8 +1,6 @@
 """examples/warehouse on real processes: its worker is killed between the steps of orders, while the
 partition of one item is down."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

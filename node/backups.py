@@ -4,8 +4,6 @@ The node keeps no state about a running backup. Each page says which history it 
 log was scavenged, and the command decides what follows from that (`cli.backup.copying`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Tells this node's checkpoints of later erasures, so that no restore undoes one unasked (rule 145)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

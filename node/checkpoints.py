@@ -10,8 +10,6 @@ Their number is limited (`limits.checkpoints_max`), because each keeps old files
 removed automatically. The file PURGED in each says which deleted data it does not hold (`Purged`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

@@ -1,8 +1,6 @@
 """The durable count of the corruptions that a node has found. A repair takes seconds, and the disk that
 caused the corruption stays."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -9,8 +9,6 @@ a new leader that holds nothing and a node that is down all cost another attempt
 can therefore end its hold whenever an append would otherwise fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Finds the versions and the settings that differ between nodes, from their handshakes. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from allsource.cluster.membership.status import ClusterWarning

@@ -5,8 +5,6 @@ only the role `delete`. The scavenges of namespaces' users are requested and con
 other (rule 150): `within` is the key of the user's `ErasureScope`, or empty for the whole store.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

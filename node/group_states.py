@@ -5,8 +5,6 @@ group's state as a client would, from what is stored. A request for the metrics 
 background, and the next request sees the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Ends a node whose files were deleted or replaced, because a restart would lose what it acknowledges."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -6,8 +6,6 @@ messages. The handshake with the last missing peer creates the `ServingNode`, wh
 connections that were made before. There is no way back: a node that is no longer a member exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

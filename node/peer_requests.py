@@ -1,8 +1,6 @@
 """A node's requests to the HTTP ports of its peers: for their part of a retention preview, and to forward
 the requests of a worker whose group member runs there."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping, Sequence

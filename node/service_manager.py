@@ -1,7 +1,5 @@
 """Tells a service manager, such as systemd with `Type=notify`, that the service has started."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

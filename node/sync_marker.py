@@ -9,8 +9,6 @@ The disk that failed may refuse the marker too. The name alone counts, so an emp
 enough. A node that `waits` also has a second place, in memory.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Tunes the interpreter, the allocator and the limit on open files for a server process."""
 
-from __future__ import annotations
-
 import gc
 import resource
 import sys

@@ -15,8 +15,6 @@ is then the mean of all append rounds, because a median would omit the compactio
 `--namespaces`: the second cluster has that many, with quotas, and all streams belong to one of them.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -8,8 +8,6 @@ Each package has a graph of its children: the modules and subpackages directly i
 functions count. The script needs only the standard library.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import sys

@@ -5,8 +5,6 @@ Before 1.18, Alembic gets it when `env.py` imports it. Nothing changes in the da
 `DROP TABLE` or `drop_all` works.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Records each start of a store, and finds the forks that a copy needs (`model.recovery.copies`)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

@@ -8,8 +8,6 @@ For tests, `crash()` discards exactly the unsynced writes, as a power loss would
 record until the next sync.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

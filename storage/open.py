@@ -4,8 +4,6 @@ To add a backend, add a row to `BACKENDS`. Each opener imports its own driver, s
 nothing, and a missing driver gives an error that says what to install.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ run until the `Progress` is ready, and then repeats the attempt with it.
 attempt with a `grace_s`. Of the writes, only `Storage.rewrite` can be interrupted, before any change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Protocol, runtime_checkable

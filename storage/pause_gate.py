@@ -5,8 +5,6 @@ checkpoint. Each of those syncs several files. So a store sets its options when 
 and makes the remaining calls through its `PauseGate`. While syncs are fast, no call waits.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -4,8 +4,6 @@ The client and `memory://` run on any platform. Nodes and data directories need 
 needs `rocksdict`, which pip installs only where it has a wheel (docs/platforms.md).
 """
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 from importlib import import_module

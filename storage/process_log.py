@@ -18,8 +18,6 @@ Invariant: `LogSink.write` takes microseconds and never raises, whatever the des
 waits, and only until its timeout. A forked child of a worker writes its lines itself.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import select

@@ -11,8 +11,6 @@ This module defines the concrete repositories and their URL schemes. `embedded.s
 the API that they share.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

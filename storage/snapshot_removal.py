@@ -9,8 +9,6 @@ scavenge checks all records. A node checks all records of a partition when it fi
 crash, a failover and an upgrade. A repository stores its progress, as its processes may be short-lived.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Stand-ins for a name server, and for addresses that are slow, silent or run another program."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -6,8 +6,6 @@
     python -m tests.changed COMMIT      prints the affected modules
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import sys

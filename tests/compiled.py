@@ -4,8 +4,6 @@ Compiled code cannot be mocked. Tests that patch it are skipped, as are tests ma
 fake for one of its classes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import ModuleType
 from typing import Any

@@ -1,7 +1,5 @@
 """The few fixtures and settings that all tests share."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

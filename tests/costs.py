@@ -6,8 +6,6 @@ the test's fixtures and the processes that it starts. A shared fixture counts fo
     python -m tests.costs FILE      prints the most expensive modules
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -3,8 +3,6 @@
 The search is textual, so that it also finds patched paths, plugins and programs in strings.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections import defaultdict

@@ -4,8 +4,6 @@ It reads patches and subclasses whose target is an imported name or a dotted pat
 of a local variable.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Iterator

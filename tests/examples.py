@@ -1,7 +1,5 @@
 """Extracts examples from the documentation, so that tests can run them as written."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Unvalidated events, as a third-party client might send them."""
 
-from __future__ import annotations
-
 from allsource.storage.model.events import EventWithOwnId, NewEvent, new_event_id
 
 

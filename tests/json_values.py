@@ -1,7 +1,5 @@
 """Hypothesis strategies for arbitrary JSON values."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 JSON_VALUES = st.recursive(

@@ -7,8 +7,6 @@ thread or process still counts, and takes longer under load. Bounds on such wait
 not depend on time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import threading

@@ -1,7 +1,5 @@
 """Bounds on Python's memory allocation, which do not depend on the machine's load."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -9,8 +9,6 @@ run's folders that are on a tmpfs: FOLDER, and the one that FOLDER/memory links 
 As a pytest plugin, this module writes the id of the running test to a file in the folder `$RUNNING_TESTS`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

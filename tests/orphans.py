@@ -8,8 +8,6 @@ For the same reason, every process that a test has started remains a descendant.
 refuse any other, because an id from a port, a status or a log may belong to another program.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -13,8 +13,6 @@ Leave out a module if each case guards something of its own: a release, an acces
 plan, or an input of the compiled build.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

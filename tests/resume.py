@@ -9,8 +9,6 @@ because the build or the test may have seen either version.
     python -m tests.resume STARTED      fails if a file of the checkout is newer
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

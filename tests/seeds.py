@@ -3,8 +3,6 @@
 The seed drives the order of the tests, Hypothesis, the global generator of `random` and `draw_seed`.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from random import Random

@@ -4,8 +4,6 @@ faulthandler reads the stacks without the GIL, which can crash a running interpr
 `faulthandler_timeout`, which is the same for all tests, would endanger those that may take longer.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 

@@ -1,7 +1,5 @@
 """A `msgspec.structs.replace` that also works on a `NativeStruct` in compiled modules."""
 
-from __future__ import annotations
-
 import msgspec
 
 

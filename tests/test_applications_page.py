@@ -1,7 +1,5 @@
 """The guides to applications, schema changes and tracing: their programs run as shown."""
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The map in `ARCHITECTURE.md` lists exactly the folders that exist, and says which are pure."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 

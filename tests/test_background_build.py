@@ -1,7 +1,5 @@
 """The background build of `scripts/launch`, with stand-ins for the compiler and the cluster."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

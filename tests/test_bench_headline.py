@@ -1,7 +1,5 @@
 """`scripts/bench.py headline`: what a row counts, and its verdict."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """`scripts/bench.py manual` without benchmarks: how it reads tables, and how it rewrites the page."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

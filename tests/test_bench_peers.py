@@ -1,7 +1,5 @@
 """scripts/bench_peers.py without servers: its checks of a system, its rounds, and its table and chart."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from functools import partial

@@ -1,7 +1,5 @@
 """The benchmark of simulated links and disks."""
 
-from __future__ import annotations
-
 from scripts.benchmarks import profiles
 from scripts.benchmarks.manual.tables import rows_of
 

@@ -1,7 +1,5 @@
 """`scripts/bench.py queue` runs quickly and prints the expected output. The figures are not checked."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The bill of materials lists every package that the lock installs, and only allowed licences."""
 
-from __future__ import annotations
-
 import json
 from importlib.metadata import version
 from pathlib import Path

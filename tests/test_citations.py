@@ -1,7 +1,5 @@
 """Everything that code and docs cite exists: rules and checkers by number, files and documents by name."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each has a `noqa` comment, so ruff passes it. This test keeps such comments from
 functions from growing. Split a function instead of adding it here.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The Django guide: its code is that of examples/shop, its commands run, and the shop's tests pass."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

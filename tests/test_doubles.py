@@ -1,7 +1,5 @@
 """Every mutant and test double still fits the code that it replaces."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from pkgutil import resolve_name

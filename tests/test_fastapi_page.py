@@ -1,7 +1,5 @@
 """The FastAPI guide: its code is that of examples/billing, its commands run, and its tests pass."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The Python snippets of the guides run against a node."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

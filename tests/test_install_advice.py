@@ -3,8 +3,6 @@
 allsource is not on PyPI. Given that name, pip would fetch whatever someone else has published under it.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tomllib

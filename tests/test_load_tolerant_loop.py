@@ -1,7 +1,5 @@
 """The test clock, which ignores the load of other processes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """All Markdown pages: links and source paths resolve, imports are public, and every page can be found."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The figures and the names of tests that a full run reports."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A namespace's user needs no further grant for any feature inside it, and can use none outside it."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import ExitStack, closing, nullcontext

@@ -1,7 +1,5 @@
 """The marker `no_background_work`."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

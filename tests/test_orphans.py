@@ -1,7 +1,5 @@
 """A process that a test leaks is found and killed, even if it has daemonized."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

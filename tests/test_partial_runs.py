@@ -1,7 +1,5 @@
 """Resuming a run, and selecting tests by changes, on a small checkout."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

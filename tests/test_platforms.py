@@ -1,7 +1,5 @@
 """The package installs, and its client works, on platforms that cannot run a node (docs/platforms.md)."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The generated Python reference is current and complete, and `errors.md` lists the exported errors."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

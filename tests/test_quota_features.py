@@ -1,7 +1,5 @@
 """What each feature does while its namespace is above the quota, and after the quota is raised."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass

@@ -1,8 +1,6 @@
 """HTTP, the client and a repository accept and reject the same argument values, and interpret them
 alike."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path

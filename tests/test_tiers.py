@@ -1,7 +1,5 @@
 """The selection of the quick tier, tested on a small tree of tests."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """One test for each numbered sentence of "Timers in handlers" in docs/guarantees.md."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager

@@ -7,8 +7,6 @@ its folder, and `postgres` if it uses the shared server. `--quick` leaves those 
 A check of the form "every X has a row" has the marker `completeness`, which adds it to the quick tier.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import cache

@@ -5,8 +5,6 @@ positions, expected versions, idempotency and pagination. Several fake nodes may
 replicas share a log. Each has its own `ToyService`, which can reject, delay or drop requests.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Waiting for a condition instead of for time to pass."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -11,8 +11,6 @@ it builds still exists. At least one of the two sees the other.
 Only `abandon` needs a lock, because it removes the segments of backups that may be about to finish.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

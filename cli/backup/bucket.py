@@ -5,8 +5,6 @@ is no multipart upload, no batch delete and no conditional write, and an ETag is
 The requests about versions and uploads only inform `prune`, so a store or a policy may refuse them.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import Collection, Iterator

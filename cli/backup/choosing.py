@@ -4,8 +4,6 @@ A point in time relies on timestamps. If a leader's clock showed 13:00 at 11:00,
 the events of 11:00. Both choices therefore look for evidence of a clock that was ahead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import NamedTuple

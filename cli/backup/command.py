@@ -4,8 +4,6 @@ A backup is a manifest that lists immutable files of log entries, its segments. 
 and the incremental ones that build on it. A file is *archived* if S3 has moved it to cold storage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple

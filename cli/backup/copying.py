@@ -5,8 +5,6 @@ a leader has failed, or if scavenging has overtaken the cut (rule 119). Suppose 
 100, and a deletion at 105 clears entry 40 before it is copied. The backup must then include that deletion.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Finds the deletion that `restore --before-deletion` undoes, and the backup to restore (rule 130)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A restore to Monday would bring back the events that were deleted on Tuesday (ru
 scavenging ran before the backup, Monday's entries also lack events and timer records (rules 128 and 131).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from functools import cached_property
 

@@ -1,7 +1,5 @@
 """One partition's log in a backup, and the entry at which a restore ends it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import takewhile
 

@@ -4,8 +4,6 @@
 logs, which it gets from the last methods of this class.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from functools import partial

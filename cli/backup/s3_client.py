@@ -5,8 +5,6 @@ interrupted download, a damaged upload, or the status 429 with which Cloudflare 
 limit the writes to one name.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import time

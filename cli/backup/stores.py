@@ -3,8 +3,6 @@
 A name is `FOLDER/FILE`. All calls block, may be made from several threads, and raise `OSError`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from contextlib import suppress

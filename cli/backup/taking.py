@@ -7,8 +7,6 @@ Other backups and `prune` may run at the same time, without a lock (see `archive
 or vanish between any two requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ positions, at which they may not have handled the truncated events yet (rule 129
 events that it has *parked*: set aside after a failure, for a later retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from allsource.storage.groups.group_records import apply_link, parked_event

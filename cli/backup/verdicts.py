@@ -7,8 +7,6 @@ Each fact is the name of a file, so concurrent commands overwrite nothing, and o
 The content is only for people.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Only a missing or corrupt file is damaged. Any other failure to read may pass, so it ends the verification.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Asks the nodes how old the newest backup is, and which deletions wait for the next (rule 117)."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

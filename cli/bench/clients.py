@@ -9,8 +9,6 @@ worker is ready, it sends the time of the start, on a clock that all processes o
 of them count the same window. Each worker returns all its latencies: percentiles cannot be averaged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """`allsource bench`: starts a cluster or uses a running one, runs the workloads, and prints the results."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import tempfile

@@ -4,8 +4,6 @@ Padding would make compression look too good. Names and words are therefore draw
 times and references are random. All bodies differ, and a chunk never contains one twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

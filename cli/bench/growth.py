@@ -7,8 +7,6 @@ stay cached), reads of random streams (fewer and fewer of which do), the longest
 is killed, and that node's restart time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

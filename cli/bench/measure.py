@@ -1,7 +1,5 @@
 """Measures the latency and CPU time of closed loops, and describes the machine that they run on."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import platform

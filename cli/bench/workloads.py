@@ -5,8 +5,6 @@ version; `64-writers-exact` uses exact versions over thousands of streams, as ag
 of each function's docstring is printed when it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -3,8 +3,6 @@
 An in-memory mutual TLS handshake confirms the result, because it predicts what OpenSSL will accept.
 """
 
-from __future__ import annotations
-
 import ssl
 import stat
 from collections.abc import Callable, Iterator, Sequence

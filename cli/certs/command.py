@@ -4,8 +4,6 @@ Modules that need `cryptography` are imported inside the commands, so that the h
 without that package.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path

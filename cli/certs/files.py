@@ -1,7 +1,5 @@
 """Reads and writes PEM files of certificates and keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -5,8 +5,6 @@ Uses no files and no clock. Only the signatures are random.
 What it builds satisfies RFC 5280 and OpenSSL's strict mode, which is Python's default.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta

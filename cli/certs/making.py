@@ -11,8 +11,6 @@ not know the new CA yet also accept its certificates.
 one; for clients this cannot be checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Locates a cluster's certificates and keys: the nodes' from `tls`, the CA keys in their own directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Waits for a consumer group, and reports its progress on standard error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`allsource groups`: shows the lag of consumer groups, and helps with a group that is stuck."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence

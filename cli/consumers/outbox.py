@@ -1,7 +1,5 @@
 """`allsource relay` and `allsource outbox`: move the rows of an outbox, and resolve those that are held."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """`allsource rebuild`: empties a read model, and handles its events again."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """Names the events that a group has skipped, for `groups show` and `rebuild`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Fails a `--check` for the consumer groups that need an operator."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

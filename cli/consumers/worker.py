@@ -1,7 +1,5 @@
 """`allsource worker`: runs an application's consumers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

@@ -9,8 +9,6 @@ lives: the delay depends on its backoff and on the load, and a second node would
 directory. Other supervisors, such as systemd, get a few seconds.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import struct

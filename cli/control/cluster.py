@@ -4,8 +4,6 @@
 API that an operator has. The caller judges the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Finds free loopback ports for the temporary clusters of drills, benchmarks and tests."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -5,8 +5,6 @@ process that users run. Process statistics and the automatic kill when the paren
 is portable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

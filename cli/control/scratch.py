@@ -4,8 +4,6 @@ On PostgreSQL the data is in separate schemas (`drill_...`) on the configured se
 directory are removed at the end, even after an interrupt, unless `keep` was called.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Parses `GET /v1/cluster`, one node's view of the cluster, and merges and formats such views."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

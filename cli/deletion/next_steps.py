@@ -1,7 +1,5 @@
 """Gives the commands in a receipt the connection options of the running one, so that they work as typed."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The backups and exports that a user names for a receipt. Only the command can see them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

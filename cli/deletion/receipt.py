@@ -1,7 +1,5 @@
 """`allsource receipt`, and the wait of `erase --wait`: completes erasures, and says which copies remain."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

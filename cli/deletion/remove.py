@@ -4,8 +4,6 @@ Planning sends each stream's command with a version that is never met. The node 
 the members' versions first, so a missing right on any stream stops the command before its first change.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress

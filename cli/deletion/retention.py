@@ -4,8 +4,6 @@ A change is previewed by a dry run over HTTP, or on the database. It is then sto
 changed the policies in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

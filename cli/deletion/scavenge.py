@@ -1,7 +1,5 @@
 """`allsource scavenge`: asks every node to remove deleted data from its files, and reports what is left."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable

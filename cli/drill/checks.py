@@ -4,8 +4,6 @@ The checks are pure, so tests/cli/test_cli_checks.py can prove with deliberately
 one can fail. Numbers in parentheses refer to the checkers in RULES.md.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

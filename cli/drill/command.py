@@ -1,7 +1,5 @@
 """The subcommands of `allsource drill`, and the steps of a drill."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

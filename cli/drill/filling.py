@@ -4,8 +4,6 @@ The drill measures the disks itself. The cluster's status only says which replic
 tight, and what they are about to free.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shutil

@@ -4,8 +4,6 @@ Times are seconds on the drill's monotonic clock. The outcomes are the contract'
 rejected, unknown), with version conflicts counted separately from other rejections.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass, field

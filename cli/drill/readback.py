@@ -4,8 +4,6 @@ The client library chooses the node for a read. A drill must choose it, so these
 connection to each node, with the same protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -2,8 +2,6 @@
 replicas. At the end, the machines return. Three nodes have no spare, so one returns at once with an empty
 disk. The drill sends the cluster no command."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """The output of a drill: a line per round, and the final verdict."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field

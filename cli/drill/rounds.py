@@ -5,8 +5,6 @@ writers kept trying. It does so twice: from the fault until every partition has 
 from the recovery until leadership has returned. The results include the writers' own pauses of about 10 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 No other process sees them, and the kernel frees them when the drill and its nodes have ended.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

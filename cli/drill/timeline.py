@@ -3,8 +3,6 @@
 Times are seconds on the drill's clock. `watch_leaders` polls the nodes; the rest only computes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

@@ -8,8 +8,6 @@ A writer has at most one append in flight. It pauses between writes, so that the
 time and not CPU contention.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -4,8 +4,6 @@ This module adds only messages: a file has lines, and a command can afford to pa
 its syntax error.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Collection, Mapping

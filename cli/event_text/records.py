@@ -5,8 +5,6 @@ which may be under a key. msgspec validates each object and finds its end, witho
 This module reads only the punctuation between the objects, so an array can be larger than the memory.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Generator, Iterator

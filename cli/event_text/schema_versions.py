@@ -1,7 +1,5 @@
 """Reads and sets the schema version in an event's metadata, where `allsource.typed` keeps it. Pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -5,8 +5,6 @@ makes a chain of thousands, so a tree is a flat list of rows, and nothing here r
 `node/console/static/views/streams/cause-tree.js` does the same for the console.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple

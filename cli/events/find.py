@@ -1,7 +1,5 @@
 """The commands that select events by label or id: `find`, and `erase --label`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import aclosing
 from datetime import datetime

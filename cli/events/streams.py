@@ -1,7 +1,5 @@
 """`allsource streams`: lists streams."""
 
-from __future__ import annotations
-
 import click
 
 from allsource.cli.loop import run_loop

@@ -1,7 +1,5 @@
 """`allsource timers`: lists pending timers."""
 
-from __future__ import annotations
-
 import click
 
 from allsource.cli.event_text.show import timer_json, timer_line

@@ -1,7 +1,5 @@
 """The command `why`: an event's causes and effects. It uses ordinary reads, so grants apply to it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from contextlib import aclosing, suppress

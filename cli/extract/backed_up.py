@@ -4,8 +4,6 @@ Scavenging has removed other events and records from each chain, so all chains c
 reads only the files with deletion records. The second ends when it has found every wanted event.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Compares the cluster's streams with what `extract` saw. Only reads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 from contextlib import suppress

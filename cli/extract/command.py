@@ -1,7 +1,5 @@
 """The command `extract`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping

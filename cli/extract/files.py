@@ -10,8 +10,6 @@ The events keep their original versions in the file, by which the import also ap
 follows the extraction.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Asks the cluster what no backup can know, and makes the import's checks before anything is deleted."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 from contextlib import suppress

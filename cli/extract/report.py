@@ -1,7 +1,5 @@
 """Prints the first few lines of each kind about single streams, and saves all of them in the directory."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path

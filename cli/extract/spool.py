@@ -1,8 +1,6 @@
 """Keeps what `extract` has selected from one partition in a temporary SQLite database. Several chains of
 backups can each supply a part, in any order, and a stream can be larger than the memory."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterable, Iterator
 from itertools import starmap

@@ -1,7 +1,5 @@
 """Chooses the timers that return with a stream, from its timer records before each deletion and now."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@
 Each step can be repeated, and its end is recorded in the directory.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress

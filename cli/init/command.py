@@ -3,8 +3,6 @@
 Each indented line of the instructions can be pasted into a shell.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Writes the files of a new cluster: all of them or none, and never over an existing one."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import tempfile

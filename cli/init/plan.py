@@ -1,7 +1,5 @@
 """The nodes of a new cluster, and the text of its config file."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import secrets

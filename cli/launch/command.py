@@ -1,7 +1,5 @@
 """`allsource launch`: connects the supervisor, the polling and the display, and handles signals."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

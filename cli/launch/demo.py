@@ -5,8 +5,6 @@ stops writing after `ORDERS_MAX` orders. It sets no retention policy, because th
 cluster's option to roll back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import struct

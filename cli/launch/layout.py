@@ -3,8 +3,6 @@
 Columns that do not fit are omitted, least important first. No column is truncated.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

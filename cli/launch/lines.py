@@ -1,7 +1,5 @@
 """The line output of `launch`: for pipes, log files and programs, and above the terminal table."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Sequence

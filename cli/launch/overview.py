@@ -6,8 +6,6 @@ A node that responds at its address counts as up, whoever started it, unless its
 exit of our own child is shown only while no other process serves in its place.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

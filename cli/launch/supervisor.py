@@ -6,8 +6,6 @@ as a port in use or a corrupt directory will not go away. A child whose exit sta
 never restarted. The supervisor reports to an `Observer` and prints nothing itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -3,8 +3,6 @@
 `overview` and `layout` compute the content. rich draws it and honours `NO_COLOR`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

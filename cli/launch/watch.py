@@ -7,8 +7,6 @@ show that our child is healthy.
 A restarted node reads the config file again, so the polling follows that file's secrets and `tls`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

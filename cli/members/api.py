@@ -1,7 +1,5 @@
 """Queries and changes a cluster's membership through the nodes' HTTP API."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus

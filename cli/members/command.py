@@ -1,7 +1,5 @@
 """The commands of `allsource cluster` that change the cluster map, and `cluster status`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

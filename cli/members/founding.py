@@ -4,8 +4,6 @@ The nodes enforce what keeps this safe (`node.bootstrap.partial_founding`). A no
 so the command first asks all founders whether they could agree, and asks for no agreement unless all can.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Mapping, Sequence

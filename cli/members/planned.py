@@ -1,7 +1,5 @@
 """The plan that `allsource cluster` shows before a change, with its bytes and its time. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple

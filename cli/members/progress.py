@@ -1,7 +1,5 @@
 """Computes from the nodes' statuses how far the cluster is from its target map. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Formats the output of `allsource cluster`: member status and progress. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 

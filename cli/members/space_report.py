@@ -1,7 +1,5 @@
 """Formats the machines' disks and the partitions' sizes for the status commands. Pure."""
 
-from __future__ import annotations
-
 from statistics import median_low
 
 from allsource.cli.control.status import owner_map

@@ -1,7 +1,5 @@
 """`allsource compile`: builds the hot paths of the installed package (`node.compiled`)."""
 
-from __future__ import annotations
-
 import click
 
 from allsource.cli.output import note, say

@@ -1,7 +1,5 @@
 """Collects what `allsource status` and `serve` show of a PostgreSQL database."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from time import time_ns

@@ -7,8 +7,6 @@ status calls for an operator stays down while the others continue, because they 
 The nodes' output passes through the supervisor's own log, so a blocked standard error stops nobody.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -5,8 +5,6 @@ port has a connection limit of its own, so it responds while the native port ref
 long to load, so each function imports it before its first request, and only if it sends one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`allsource node`: runs one node in this process, or all nodes of a machine, until SIGTERM."""
 
-from __future__ import annotations
-
 import socket
 from itertools import chain
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`allsource top`: shows `GET /v1/cluster/top`, once or until Ctrl-C."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import textwrap

@@ -1,7 +1,5 @@
 """`allsource checkpoint`: asks running nodes to copy their stores inside their data directories."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, NamedTuple

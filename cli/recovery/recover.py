@@ -15,8 +15,6 @@ with empty directories (`membership.recovery`). A node whose replica is only cor
 the partition again from the recovered node (`reconcile.controller`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Collection, Iterable, Iterator, Sequence

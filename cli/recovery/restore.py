@@ -1,7 +1,5 @@
 """`allsource restore`: creates a new cluster from a backup or the checkpoints of an old one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime

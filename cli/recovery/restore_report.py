@@ -1,7 +1,5 @@
 """The report of `allsource restore`: what the new cluster holds and lacks, and what to do next."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """Asks the running members whether a partition still has a quorum, before `unsafe-recover` overrules it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from http import HTTPStatus

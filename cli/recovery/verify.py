@@ -4,8 +4,6 @@ The command never writes to a RocksDB directory, so it works on a read-only file
 directory unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds a node's HTTP application over a database, and runs it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -4,8 +4,6 @@ The dispatcher has its own thread, so parsing a large body never prolongs a part
 caller, so this module first validates each request as a node does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Coroutine

@@ -4,8 +4,6 @@ Probes and scrapes must not wait for the database, so a task reads its status re
 measuring groups and retention grow with the store, so those are measured only while somebody asks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress

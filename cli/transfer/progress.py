@@ -1,7 +1,5 @@
 """Reports progress and stalls of long-running commands on standard error."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

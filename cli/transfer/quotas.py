@@ -1,7 +1,5 @@
 """The quotas of namespaces, for the commands that must not stop halfway."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

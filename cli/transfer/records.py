@@ -1,7 +1,5 @@
 """Reads a cluster's deletion records and timer records, for `export`, `import` and `erase`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from allsource.client import Client, NotFound

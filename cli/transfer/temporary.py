@@ -1,7 +1,5 @@
 """The temporary SQLite databases of an import. Python may lack SQLite, and not every import needs one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

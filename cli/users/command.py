@@ -4,8 +4,6 @@ A command that creates a token prints only the token to standard output, so that
 go to standard error.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from pathlib import Path

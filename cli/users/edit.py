@@ -4,8 +4,6 @@ PyYAML supplies the positions. Each entry must start with a dash. A list in brac
 correctly; `files` detects that before it writes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import textwrap

@@ -4,8 +4,6 @@ All nodes share one file, unless its path contains `{node}`. In that case the fi
 command changes all of them so that they can be copied to the nodes' machines.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Converts the options of a command to grants and limits, and grants to text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple

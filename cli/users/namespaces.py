@@ -1,7 +1,5 @@
 """The subcommands of `allsource namespaces`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """`allsource namespaces list`: what each namespace stores and appends, and its stuck groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import wraps
 from math import inf

@@ -5,8 +5,6 @@ the peers get reserved shares, and the rest is divided among incoming connection
 closes its longest-idle connection or lets new ones wait; it never hits the system's limit.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from allsource.config.schema import NODES_MAX

@@ -11,8 +11,6 @@ A user with no competition is never delayed. One `UserWindow` covers all connect
 anonymous callers count as one user, so in a cluster without users no request waits here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Protocol

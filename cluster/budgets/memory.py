@@ -12,8 +12,6 @@ A stored event can be larger than the whole limit, and must stay readable. Each 
 such response at a time beyond its limit: `exempt` on the native port, and `charge_for` on the HTTP port.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

@@ -8,8 +8,6 @@ overrun by one message, which its sender keeps small (`ConsensusConfig.append_by
 entry.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Protocol

@@ -8,8 +8,6 @@ A rejected caller is told when to retry. If thousands retried at the same moment
 rejected again, so each gets its own time, after those of the others.
 """
 
-from __future__ import annotations
-
 SAVED_US = 1_000_000
 WAIT_US_MAX = 10_000_000
 """The longest retry delay, because the callers ahead may never return."""

@@ -15,8 +15,6 @@ they compete with its own users. Such an inbox has its own limits. The other nod
 flight is not enough, because that node abandons a request when it times out and sends the next.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Protocol
 

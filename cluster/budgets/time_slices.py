@@ -14,8 +14,6 @@ next iteration even if no one else is queued yet, because another user's read ma
 same batch. Work for several users at once, such as responses to appends, is not attributed to any of them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol

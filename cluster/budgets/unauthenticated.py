@@ -6,8 +6,6 @@ oldest one is evicted; a legitimate handshake takes only a few round trips. The 
 connection of the source address with the most, so a flood from one machine evicts only its own.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Hashable
 

@@ -19,8 +19,6 @@ doubles whenever a transfer fails or the leadership returns soon, so a partition
 cannot keep moves rarely.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ registry knows that the leader is down (rules 12 and 13). A leader that could no
 campaign first (rule 35). This module only computes times, in microseconds; `group` runs the election.
 """
 
-from __future__ import annotations
-
 from allsource.cluster.consensus.environment import Environment
 
 LET_OTHERS_SUSPICIONS = 2

@@ -1,7 +1,5 @@
 """The interface that a group needs from its node, and the settings for timing and flow control."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ Votes name replicas (`membership.replica_names`), because a re-created replica h
 one. Leaders are identified by node id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.cluster.consensus.candidacy import Candidacy

@@ -9,8 +9,6 @@ quorum. Unlike a learner in etcd-io/raft, it needs no configuration entry. This 
 before it votes, and lets a removed voter learn of its removal.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple

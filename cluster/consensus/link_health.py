@@ -24,8 +24,6 @@ Echoes also measure each link's round trip, so a busy link gets one per suspicio
 All times are microseconds of the node's clock, which the caller passes in.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple

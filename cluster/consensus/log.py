@@ -5,8 +5,6 @@ changes that the next write must store. Older entries are read through a `EntryR
 event log. Scavenging only replaces entries in place, so the log can serve a follower with any lag.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ Times are integer microseconds of one monotonic clock. They are compared, but ne
 `protocol.message_codec` sends a message's fields in order, and validates them by their annotations.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Annotated, NamedTuple
 

@@ -13,8 +13,6 @@ Groups are added by `host`, and removed when the cluster map releases them (`ado
 corrupt (`quarantine`). The map also defines the peers: messages from and to any other node are dropped.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Mapping, Sequence
 

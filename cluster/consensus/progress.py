@@ -13,8 +13,6 @@ a network that reorders messages, most of a wide window would be rejected, which
 and another wide window.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, Literal
 

@@ -5,8 +5,6 @@ In a joint configuration both voter sets must agree. Any two decisions then shar
 configuration each was made in, so no committed entry is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from allsource.storage.model.entry import Configuration

@@ -14,8 +14,6 @@ Invariant: a read is confirmed only by a majority of its group's voters that wer
 the read arrived, and it sees at least the commit index from when its round began.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

@@ -16,8 +16,6 @@ a voter and it asks for no leadership, except that of a node that should not lea
 partitions that have moved would wait for those that have not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 

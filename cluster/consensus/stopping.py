@@ -10,8 +10,6 @@ or has lost its quorum already. A voter that was stopped is lost at once, and a 
 `LOST_AFTER_US`: a pause of a second must not release a node that its peers need.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import combinations

@@ -5,8 +5,6 @@ held until a sync that began after the write has returned (rules 1 and 2). The s
 recent sync latency, which election timeouts must allow for (rule 13).
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from allsource.cluster.consensus.messages import Message, is_of

@@ -9,8 +9,6 @@ The bounds are far above what a cluster can reach, and low enough that sums neve
 bits for each number, the wire format 63).
 """
 
-from __future__ import annotations
-
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,

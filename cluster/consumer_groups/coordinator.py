@@ -14,8 +14,6 @@ A new coordinator knows no members. For `SETTLING_US` it assigns only partitions
 holds, which gives all members time to report. So a failover moves no partition.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import NamedTuple

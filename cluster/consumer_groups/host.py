@@ -12,8 +12,6 @@ user with fewer, so no user can lock others out by inventing names. A group that
 returns as after a failover: its members keep what they hold.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple

@@ -8,8 +8,6 @@ A count also starts again when the node starts on an empty data directory. So th
 node to put its old directory back, and no replica moves meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from statistics import median_low
 from typing import NamedTuple

@@ -6,8 +6,6 @@ map, and the map cannot be updated until a quorum has met. A node therefore dial
 because the handshake proves who answers (RULES.md rule 10).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 

@@ -33,8 +33,6 @@ different machines, spread over the zones. Three vote instead if that keeps its 
 It takes 1 to 2 ms for 32 partitions, and 0.1 to 0.3 s for a thousand.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from heapq import nsmallest

@@ -30,8 +30,6 @@ yet. It is assigned partitions immediately, because assigning all new members to
 data.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace as changed

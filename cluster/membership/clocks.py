@@ -16,8 +16,6 @@ immediately, not at the next heartbeat. Network delay makes a peer's clock look 
 for that. Safety and order never depend on these clocks (RULES.md rule 19).
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 DIFFERENCE_MAX_US = 5_000_000

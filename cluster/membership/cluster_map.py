@@ -10,8 +10,6 @@ Three concepts stay separate (RULES.md): the map says which nodes *should* host 
 configuration says which replicas *vote*, and the registry says which nodes are *alive*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

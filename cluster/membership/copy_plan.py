@@ -4,8 +4,6 @@ The evidence is the `Inventory`. A wrong decision only costs time, because the r
 it gets, and Raft can fill any replica.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ change, so a wrong decision costs copies and never an event. It depends on the m
 every node can predict it for its status, and a new leader of the map continues where the last one stopped.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ It is ready during the moves, because the nodes that leave together may be all t
 Every node keeps this clock, so a new leader of the map's partition continues the notice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState

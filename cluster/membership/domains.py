@@ -4,8 +4,6 @@
 for as long as a node is down, so each step must be spread too (rule 47).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 

@@ -10,8 +10,6 @@ The same proof lets a node that cannot write replace a copy that is `oversized` 
 A released copy needs no read while two of the copies that replaced it are up and report no damage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from enum import Enum, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Exchanges single replicas of a map for others, and leaves all the rest where it is."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 

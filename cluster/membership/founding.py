@@ -12,8 +12,6 @@ majority of every partition. Two such groups of founders then have a node in com
 agrees to only one founding, so one file cannot give two clusters.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Collection, Mapping

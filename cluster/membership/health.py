@@ -7,8 +7,6 @@ For example, with n3 and n4 down, a partition on n2, n3 and n4 has no quorum. It
 if the last heartbeat of n3 claimed it. Both nodes are needed, so their state advises only to start them.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence

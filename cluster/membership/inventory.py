@@ -5,8 +5,6 @@ the relief of tight machines, plans, the choice of senders and the progress of m
 two. All of them tolerate a wrong or stale inventory: it costs copies, and rule 54 protects the disks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property

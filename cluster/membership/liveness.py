@@ -26,8 +26,6 @@ cluster's size, so a heartbeat calls `skip_tick` first, which takes constant tim
 All times are microseconds of one monotonic clock. The caller passes them in, and they are never sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple

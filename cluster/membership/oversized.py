@@ -5,8 +5,6 @@ Such a node receives no deletion records, so it keeps the events that its peers 
 catches up, and scavenges its other replicas itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from allsource.cluster.membership.inventory import Inventory

@@ -7,8 +7,6 @@ nodes that pause together, as on one busy machine, do not suspect each other, an
 All times are microseconds of one monotonic clock.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 PROCESS: Final = "process"

@@ -20,8 +20,6 @@ on membership. `owners` also depends on liveness. A false suspicion therefore mo
   place.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Sequence
 

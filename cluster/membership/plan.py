@@ -1,8 +1,6 @@
 """Describes a change of the cluster map for operators: which nodes join and leave, and what is copied
 where. A map is only a target, so a plan starts from the replicas that the nodes hold."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

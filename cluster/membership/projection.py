@@ -4,8 +4,6 @@ A replica that a partition needs may go to a machine that is not tight afterward
 a machine that stays roomy. The gap between the two limits keeps a replica from going back and forth.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from heapq import nlargest

@@ -6,8 +6,6 @@ still fetching can elect each other and fork the log. Replica numbers come from 
 restore resets and a forced recovery may roll back. Both therefore raise the map's `copy_offset`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 

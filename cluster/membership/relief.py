@@ -7,8 +7,6 @@ A machine gives away one replica at a time, and counts the space that it is abou
 soon as it will no longer be tight. Nothing here gives a replica back when a machine has space again.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ keep      it has returned: give it back the replicas whose replacements do not v
 readmit   it has stayed up: remove the mark, and even out the replicas as far as they fit
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import NamedTuple

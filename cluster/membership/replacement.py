@@ -4,8 +4,6 @@ The change is that of `allsource cluster replace`. It has the same deadline as t
 place. Spare members take the node's replicas only if an obstacle prevents the replacement.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ A restore and a forced recovery add an offset to these numbers (`recovery`), so 
 Configurations, votes and acknowledgements name replicas. Connections, liveness and operators name nodes.
 """
 
-from __future__ import annotations
-
 _BEGAN = "@"
 """A node id cannot contain this character."""
 

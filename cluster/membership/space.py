@@ -4,8 +4,6 @@ A *copy* fills a new replica, as tables or by Raft. The receiver measures its di
 decision depends on no estimate of a partition's size.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from typing import NamedTuple

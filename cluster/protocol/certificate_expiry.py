@@ -5,8 +5,6 @@ module therefore reads the few fields that it needs from the DER encoding (RFC 5
 certificates that OpenSSL has accepted. Times are seconds since 1970.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Literal, NamedTuple, get_args

@@ -5,8 +5,6 @@ The URI is `allsource://CLUSTER_NAME/node/ID` or `allsource://CLUSTER_NAME/user/
 identify nodes: several nodes may share a host, and an address can move to another machine.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Literal, NamedTuple

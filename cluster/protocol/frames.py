@@ -8,8 +8,6 @@ All invalid input on a connection raises `ProtocolError`, which closes that conn
 effect.
 """
 
-from __future__ import annotations
-
 import struct
 
 from allsource.cluster.protocol.origin import EmptyPeer

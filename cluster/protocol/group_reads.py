@@ -1,7 +1,5 @@
 """Reads the stored state of consumer groups without a client: for the metrics, and for a receipt."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from typing import Any, NamedTuple
 

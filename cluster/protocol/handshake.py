@@ -31,8 +31,6 @@ supplies the nonces. The handshake authenticates the start of a connection and d
 (PROTOCOL.md, "What this does not do").
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

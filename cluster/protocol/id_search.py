@@ -7,8 +7,6 @@ the whole state of a search is one partition and one position, which an HTTP cal
 The HTTP API and the command line send all of `questions` in parallel, and pass the pages to `answered`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.cluster.protocol.requests import FindEventId, PartitionPage

@@ -21,8 +21,6 @@ acknowledgement; and a copy from before starts that none of the running nodes me
 cut off. PROTOCOL.md describes the messages; this module makes the decisions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 

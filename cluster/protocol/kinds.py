@@ -1,7 +1,5 @@
 """The kinds of frames: the number, sender, channel and size limit of each."""
 
-from __future__ import annotations
-
 from enum import Enum, IntEnum
 from typing import Final, Literal
 

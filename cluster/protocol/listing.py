@@ -8,8 +8,6 @@ A node refuses a prefix that the user's grants cover only in part, and names tha
 then lists it piece by piece, so that no page examines or names the streams of others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from heapq import merge

@@ -5,8 +5,6 @@ that are down. A peer that reports nothing about itself counts as storing only f
 `node.bootstrap.member_formats` stores the reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 

@@ -8,8 +8,6 @@ same bytes as on disk. Its CRC is verified here, so a follower never sees a corr
 A receiver ignores elements after the ones that it knows, so a later release may add fields at the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Nodes that start from one file share `cluster_id` and keys, even if they belong 
 founded one after the other. The founding id (`cluster.membership.founding`) tells such clusters apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 

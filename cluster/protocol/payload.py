@@ -12,8 +12,6 @@ therefore unpacked with a limit on every array. A large one is first scanned wit
 legitimate frame is large because of its events, not because of many small values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -5,8 +5,6 @@ Further retries back off exponentially. After a rejected handshake the wait is t
 because the cause will not be fixed within milliseconds.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Refuses nodes that are older than the previous release."""
 
-from __future__ import annotations
-
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.config.version import is_too_old, too_old
 

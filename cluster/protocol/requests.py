@@ -9,8 +9,6 @@ Each class is also the declaration of its message: `layout` validates what arriv
 field goes at the end, with a default that means what its absence meant (PROTOCOL.md, "Versions").
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache

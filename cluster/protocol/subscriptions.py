@@ -1,7 +1,5 @@
 """Translates between a subscription's sources and spans and the protocol's reads and pages."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 

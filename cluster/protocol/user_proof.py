@@ -15,8 +15,6 @@ itself. The native protocol does not, and the digest alone is not enough to auth
   itself, yields a usable credential.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import re

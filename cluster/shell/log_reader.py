@@ -1,7 +1,5 @@
 """Reads the stored log for the consensus core."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from allsource.storage.interface import Storage

@@ -24,8 +24,6 @@ An unreadable record affects only its partition on this node (rule 17): the core
 (`MultiRaft.quarantine`), whether a write, the core or a reader found the corruption.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 

@@ -5,8 +5,6 @@ received bytes, handles its events, and writes its queued output once per loop i
 callbacks; no request has its own task, future or timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

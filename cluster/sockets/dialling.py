@@ -15,8 +15,6 @@ The caller is told of each failed round, and asks for a redial after a connectio
 `protocol.redial` computes the backoff, and the error of a round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -5,8 +5,6 @@ connection, even if it then never responds. Here `resolver` does the lookups, an
 addresses resolves to the first one that responds to a probe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Waits for a request whose duration depends on the size of the store, so that no timeout suits it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -5,8 +5,6 @@ all other lookups, and the process would wait for them at exit. So each call run
 and all callers in the process share the lookup of a name that is in progress.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """TLS files and contexts: checks PEM files, trusts CAs, and explains failed handshakes."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from errno import EINVAL

@@ -8,8 +8,6 @@ This work runs later or inside a library, so no clock can measure it. The budget
 clock stands still, and which is charged each estimated cost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

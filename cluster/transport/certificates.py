@@ -11,8 +11,6 @@ A rejected certificate closes a connection without explanation, because asyncio 
 alert. A node therefore first runs a handshake against itself, which shows what others would reject.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

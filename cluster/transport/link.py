@@ -11,8 +11,6 @@ A peer may have several candidate addresses (`membership.addresses`), which a li
 there does a refused connection mean that the peer is down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Sequence

@@ -13,8 +13,6 @@ While a cluster moves to TLS, a listener may accept plaintext too. The first byt
 arrives and has its turn, both kinds of connection are a `PendingHandshake` under the same limits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

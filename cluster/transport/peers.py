@@ -11,8 +11,6 @@ SIGKILL, the refusal arrives within a millisecond. A broken network path produce
 by `renew` (see `link`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol

@@ -14,8 +14,6 @@ slowly harms only itself:
 * Any connection with more than `outgoing_bytes_max` of unread responses is dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -4,8 +4,6 @@
 from its server. `server` describes the limits on each caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Protocol
 

@@ -10,8 +10,6 @@ size, are passed on in pieces, within a budget per loop iteration. All other inp
 size of a handshake is limited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

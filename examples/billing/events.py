@@ -4,8 +4,6 @@ Personal data is only in `EmailChanged`. The other events know a customer by id,
 person is erased.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal

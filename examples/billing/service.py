@@ -1,7 +1,5 @@
 """The commands and queries of the billing service. Each command is safe to repeat."""
 
-from __future__ import annotations
-
 from calendar import monthrange
 from collections.abc import Callable
 from contextlib import suppress

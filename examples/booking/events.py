@@ -4,8 +4,6 @@ Personal data is only in `CustomerRegistered` and `NoteAdded`. The other events 
 they stay valid when the person is erased.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from allsource import Event

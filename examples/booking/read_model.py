@@ -1,7 +1,5 @@
 """The read model: SQLite tables with foreign keys, which an ordered consumer group keeps up to date."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The commands of the booking service. Any number of processes can run them at once, without locks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The states and their decisions. Nothing here reads or writes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Literal

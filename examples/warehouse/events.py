@@ -1,7 +1,5 @@
 """The events of the warehouse. An order or an item is named by its stream, such as `order-17`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from allsource.typed import EventTypes

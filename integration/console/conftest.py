@@ -5,8 +5,6 @@ fixture here can be `async` (use `cluster.run`), and Playwright stops when this 
 A module's tests share its clusters: give streams, groups and users names that no other test uses.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What the tests of the console's event lists share."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A real cluster with a blocking interface, for tests that use Playwright's synchronous API."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

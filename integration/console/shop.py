@@ -1,7 +1,5 @@
 """examples/shop as it runs in production: a relay, a worker and customers, each a process of its own."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

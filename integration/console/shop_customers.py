@@ -4,8 +4,6 @@ Each line of standard input says how many orders may have been begun. An order's
 tenth order is rolled back, and every tenth is paid.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 import uuid

@@ -1,7 +1,5 @@
 """In the FastAPI example, the console leads from a renewal's invoice to the request that subscribed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """The causes and effects of an open event, and the time range of the search by label."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 from playwright.sync_api import expect

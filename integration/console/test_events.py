@@ -1,7 +1,5 @@
 """The console's views across all streams: the newest events, the searches by label and id, and timers."""
 
-from __future__ import annotations
-
 import re
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """What every view shares: navigation, the keyboard, themes, narrow windows, and the loss of nodes."""
 
-from __future__ import annotations
-
 import colorsys
 import re
 

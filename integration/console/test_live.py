@@ -1,7 +1,5 @@
 """The console's live views miss and double no event, drop removed data, and stay bounded under a flood."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

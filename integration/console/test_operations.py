@@ -1,7 +1,5 @@
 """The Operations view: membership, retention, scavenging, backups and the audit log."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Any

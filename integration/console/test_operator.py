@@ -1,7 +1,5 @@
 """Who can do an operator's work in the console, and what the audit log records as a rejection."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

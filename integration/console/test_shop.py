@@ -1,8 +1,6 @@
 """The Django example on PostgreSQL and three nodes: each part fails under load, the database is moved,
 and then an order fails."""
 
-from __future__ import annotations
-
 import re
 import signal
 import uuid

@@ -1,7 +1,5 @@
 """Signing in and out, and what each user is shown."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`allsource status` and the screens of the console show the same state of a node, and of the cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The console's views of streams, tags and partitions: search, pages, data, appends and deletions."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Renders the Helm chart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ Only the `VARIABLES` can name an existing cluster. Helm and kubectl never see th
 directory or current context.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """The network for the tests that run containers, and the base system of the slow tests."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

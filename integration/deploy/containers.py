@@ -6,8 +6,6 @@ health check come from the Dockerfile. This checkout's environment stands in for
 Names resolve through one hosts file, which the test changes while the containers run.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -4,8 +4,6 @@ It listens on loopback. The ports are fixed, so the calling thread must be in a 
 test (`Network.entered`). There is no scheduler, and `kubelet` runs the pods.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import subprocess

@@ -3,8 +3,6 @@
 A minimal Debian with Python replaces the default base image, so no registry is needed either.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

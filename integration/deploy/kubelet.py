@@ -6,8 +6,6 @@ EndpointSlices. Limits, affinities and the grace period are not enforced, and a 
 the test. A pod that is never restarted, such as a hook of Helm, runs once.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

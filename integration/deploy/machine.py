@@ -8,8 +8,6 @@ Two processes run this module. `supervise` stays outside, and `serve` runs the p
 caller closes the supervisor's input or dies, the supervisor ends the machine and removes what it had.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -3,8 +3,6 @@
 The "clusters" here are HTTP servers on loopback that record their requests.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """The image's command line and health check, and the Compose file, run in namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The Helm chart: what it renders and what it rejects. `test_kubernetes` runs it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The chart's checks against what a namespace holds. A real API server answers them, but no pod runs."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

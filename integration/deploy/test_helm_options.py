@@ -1,7 +1,5 @@
 """The chart's optional objects: the alert rules, the network policy and the pod of `helm test`."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

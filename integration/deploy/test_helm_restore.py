@@ -1,7 +1,5 @@
 """The chart's restore: the rendered Jobs, init containers and nodes, each in a container."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Builds the Dockerfile, and runs the result."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -3,8 +3,6 @@
 It is one test, because a control plane and a cluster are slow to start. Each function is one stage.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import signal

@@ -4,8 +4,6 @@ It is one test, because a cluster is slow to start. Each function is one stage. 
 name a cluster. Without one, the test starts its own (`machine.py`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

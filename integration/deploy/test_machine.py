@@ -1,7 +1,5 @@
 """The test's own Kubernetes stays inside its namespaces and cgroups, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The alert rules and the dashboard under promtool. tests/node/observe checks their metrics' names."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The unit file: systemd's own checks, and its command line on a read-only file system."""
 
-from __future__ import annotations
-
 import configparser
 import shlex
 import sys

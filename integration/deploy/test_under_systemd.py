@@ -3,8 +3,6 @@
 The machine is User-mode Linux: a process with its own kernel and cgroups, and without a network device.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

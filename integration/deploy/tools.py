@@ -1,7 +1,5 @@
 """The programs that check the files in `deploy/`. `scripts/deploy-tools` installs them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

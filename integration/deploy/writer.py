@@ -9,8 +9,6 @@ the end of its input:
     read     add the stored events of each stream to the answer
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import sys

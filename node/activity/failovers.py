@@ -13,8 +13,6 @@ recording, not the time. Each change keeps the value that it replaced. The state
 by undoing the later ones, and so stays right when old changes are dropped.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import islice

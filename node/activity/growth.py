@@ -6,8 +6,6 @@ window is divided into thirds, and the median of their rates ignores one step in
 a scavenge or a new measurement of a replica.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from itertools import pairwise

@@ -7,8 +7,6 @@ replica that keeps up has no lag. A silent replica is compared with the leader's
 An entry is *overdue* at a replica that still lacks it a grace period after its commit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import cached_property

@@ -5,8 +5,6 @@ append, and a replica's bytes also change with each compaction. Its items share 
 The cluster map's own partition is small, and left out of the totals.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

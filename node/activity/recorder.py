@@ -5,8 +5,6 @@ interval later the samples have arrived, and become one row. So the values in a 
 can be added up, even if the nodes' clocks differ.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial

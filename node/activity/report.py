@@ -4,8 +4,6 @@ These are structs because a complete response has tens of thousands of numbers, 
 several times faster than `json` encodes dictionaries.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct, field

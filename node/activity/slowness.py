@@ -5,8 +5,6 @@ the lateness of regular events is deducted: of this node's timer, and for a link
 heartbeats. A long link delays all heartbeats equally, and so leaves them regular.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Mapping
 

@@ -6,8 +6,6 @@ catch up if it has a backlog that has not shrunk in several intervals. The backl
 replicas, because they share the leaders' rate limits, and one may wait while another catches up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A node condenses its metrics into one `Sample` per interval, and its heartbeats 
 thus has the samples of all nodes without asking for them, including those of a node that has since died.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Mapping, Sequence

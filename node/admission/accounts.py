@@ -8,8 +8,6 @@ out of time fail.
 `cluster.budgets.fair_share` limits requests in flight; those beyond that limit wait instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 
 from allsource.cluster.budgets.rate import TokenBucket

@@ -10,8 +10,6 @@ System streams begin with `$`. Those of a consumer group are open to its consume
 all of them and see each group's progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

@@ -19,8 +19,6 @@
       limits: {connections: 50, inflight: 1024, bytes_per_s: 20MiB, events_per_s: 50000, tag_bytes: 10GiB}
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from difflib import get_close_matches

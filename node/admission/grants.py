@@ -5,8 +5,6 @@ otherwise it covers only what its patterns match. No pattern covers the system s
 `$`; `authorization` handles those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, get_args
 

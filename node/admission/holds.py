@@ -4,8 +4,6 @@ Retention trusts a group's filter, its parked events and the name of a follower'
 tell who has stored them (rule 148).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from allsource.cluster.protocol.requests import AppendRequest, ReadPartition, ReadStream, ReadTag

@@ -9,8 +9,6 @@
 The node that the client reached writes that audit record. It holds the command, never event data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

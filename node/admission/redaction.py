@@ -10,8 +10,6 @@ to purge its own copy. A read of a deletion stream itself is filtered in the sam
 A handler's error may quote its event, so a group's records show it only to those who may read that event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from copy import replace
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """Users with their credentials, grants and limits, and what a change of the users file revokes."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -4,8 +4,6 @@ An invalid or empty file is logged once, and the previous users stay in effect. 
 `on_change` callbacks let both APIs close the connections whose credential or grants were revoked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -28,8 +28,6 @@ Failed deletions have a limit of their own, so that they cannot crowd out other 
 have none, because each is an authorized write anyway.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ That node sends no heartbeats, because every member rejects it. But they keep di
 describes itself in each handshake before the rejection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -7,8 +7,6 @@ The process exits if such a write fails (RULES.md rule 16), or if an authenticat
 node's own data directory is an older copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from structlog.typing import FilteringBoundLogger

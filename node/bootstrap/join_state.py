@@ -42,8 +42,6 @@ An older copy goes undetected in two cases:
 So never restore a node's directory from an older copy. Use its newest directory, or replace the node.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

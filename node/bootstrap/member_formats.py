@@ -6,8 +6,6 @@ has a record of the format, such a node is refused instead. What each member cou
 start is kept, so a member that is down blocks nothing if it had the format before it stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

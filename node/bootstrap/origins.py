@@ -19,8 +19,6 @@ The founders also compare their terms here, before either side remembers the oth
 refused for its terms can therefore return with a corrected file or a new directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

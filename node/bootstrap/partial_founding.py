@@ -15,8 +15,6 @@ Here the operator declares that the missing nodes have never been members. Every
 To the founders, a missing node is a member that is awaited. They tell it to join, as after `cluster apply`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from structlog.typing import FilteringBoundLogger

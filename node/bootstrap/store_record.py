@@ -4,8 +4,6 @@ A volume that is not mounted looks like a first start. If a cluster has several 
 better (`join_state`), so the record exists only while all its nodes start together.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Iterator

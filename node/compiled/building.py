@@ -6,8 +6,6 @@ packages of the extra `compile`.
 This module calls the compiler itself, because setuptools compiles a library's files one at a time.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

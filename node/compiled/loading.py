@@ -4,8 +4,6 @@ Invariant: a process runs all the compiled modules or none, and never a build of
 folder is named after a digest of all its inputs, and appears only when it is complete.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

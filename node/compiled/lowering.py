@@ -13,8 +13,6 @@ Only declarations change, and every line keeps its number, so tracebacks match t
 Three constructs that mypyc silently miscompiles are rejected here. `modules` lists its other differences.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 
@@ -47,15 +45,11 @@ def lowered(module: str, source: str) -> str:
 
 
 def _add_imports(imports: str, tree: ast.Module, lines: _ModuleText) -> None:
-    """They take the place of the module's own future import, or else the empty line above its imports."""
-    first, *others = (each for each in tree.body if isinstance(each, ast.Import | ast.ImportFrom))
-    if isinstance(first, ast.ImportFrom) and first.module == "__future__":
-        lines.replace(first, imports)
-        last: ast.stmt = first
-    else:
-        lines.put_above(first, imports)
-        last = [first, *others][-1]
-    lines.put_below(last, "if TYPE_CHECKING: from mypy_extensions import mypyc_attr")
+    """They take the place of the empty lines around the module's own imports."""
+    own = [each for each in tree.body if isinstance(each, ast.Import | ast.ImportFrom)]
+    lines.put_above(own[0] if own else tree.body[1], imports)
+    if own:
+        lines.put_below(own[-1], "if TYPE_CHECKING: from mypy_extensions import mypyc_attr")
 
 
 def _check_handlers(name: str, function: ast.AST) -> None:

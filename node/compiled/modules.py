@@ -22,8 +22,6 @@ The build fails for code that mypyc cannot compile, or that `lowering` knows it 
 `scripts/test --full` builds, and runs tests on both kinds of code.
 """
 
-from __future__ import annotations
-
 _BY_FOLDER = {
     "cluster.budgets": "peer_inbox request_inbox time_slices",
     "cluster.consensus": "balance candidacy environment group leadership"

@@ -1,7 +1,5 @@
 """Run-time support for the classes in lowered modules."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 

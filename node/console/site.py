@@ -4,8 +4,6 @@ The files are read into memory when the node starts. A request only looks up a n
 path can reach the file system, and an upgrade of the package cannot mix two versions in one page.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import re

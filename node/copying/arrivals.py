@@ -10,8 +10,6 @@ otherwise empty, for Raft to fill. That includes a replica that the map no longe
 drops like any other. So nothing here deletes a replica that was ever hosted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Fetches the rows of a partition from one peer, and has a worker turn them into verified tables."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

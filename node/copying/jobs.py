@@ -1,7 +1,5 @@
 """The functions that a node calls in its worker processes."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import cache
 from pathlib import Path

@@ -5,8 +5,6 @@ Taking a checkpoint links every table, and keeping one pins them. Copies therefo
 `SHARED_S`, and it is removed soon after its last read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Coroutine, Iterator, Mapping

@@ -3,8 +3,6 @@
 The probes bypass the service, so that a node that cannot serve can still report it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial

@@ -1,7 +1,5 @@
 """The HTTP application: its routes, and the middleware that every request passes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field

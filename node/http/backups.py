@@ -4,8 +4,6 @@ Raw records contain every stream, and deleted events until they are scavenged. C
 the role `admin` or a signature, also in a cluster without users. A request is never forwarded.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -15,8 +15,6 @@ Without a users file, the client secret also has the role `ops`. With `auth.anon
 with none of the three has those same rights. A request with an invalid credential is always rejected.
 """
 
-from __future__ import annotations
-
 import hmac
 import time
 from collections.abc import Awaitable, Callable, Sequence

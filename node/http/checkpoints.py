@@ -3,8 +3,6 @@
 A request concerns only the node that receives it, and is never forwarded.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 

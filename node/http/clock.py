@@ -1,7 +1,5 @@
 """The hybrid logical clock (`storage.model.clock`) of an HTTP caller, which travels in a header."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from allsource.storage.model.arguments import NUMBER_MAX

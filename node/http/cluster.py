@@ -8,8 +8,6 @@ In the activity, every user sees the leaders and the nodes' states, as in `GET /
 and lag need the role `ops` or `admin`, like the sizes and positions there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -11,8 +11,6 @@ This class adds three things that aiohttp lacks:
   escapes this class.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

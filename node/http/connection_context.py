@@ -1,7 +1,5 @@
 """The calls through which request handlers report their phase and memory use to the connection."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

@@ -1,8 +1,6 @@
 """What differs when the API serves one database instead of a node (`allsource serve`): the status, and the
 routes that need nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """The routes that say whether an erasure is complete."""
 
-from __future__ import annotations
-
 from typing import Annotated, NotRequired, TypedDict
 
 import msgspec

@@ -5,8 +5,6 @@ few short fields and never a body, a header or a traceback. Each kind of line is
 `QUIET_S`, with the number of suppressed lines. Rendering a line takes microseconds.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 import traceback

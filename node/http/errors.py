@@ -9,8 +9,6 @@ that nothing happened and the same request may succeed later (`Retry-After`). 50
 unknown.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from aiohttp import web

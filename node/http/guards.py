@@ -18,8 +18,6 @@ its token in `Authorization`. Credentials that a browser adds itself, such as cl
 allowed.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

@@ -8,8 +8,6 @@ A request that writes no such event stores its outcome in marks (`receipts`). An
 checkpoint, only its node can remember (`repeats`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from hashlib import blake2b

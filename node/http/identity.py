@@ -1,7 +1,5 @@
 """Derives event ids from the identity of a request (see `idempotency`)."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import NamedTuple
 

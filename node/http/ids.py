@@ -1,7 +1,5 @@
 """The routes that find an event, or an append, by an event id."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Annotated, TypedDict

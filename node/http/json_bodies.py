@@ -5,8 +5,6 @@ are converted without a Python call for each. Any other body is scanned in the o
 that way reports errors.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress

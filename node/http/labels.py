@@ -4,8 +4,6 @@ Each sends the requests that its caller could send over the native protocol, so 
 audit log apply to them in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Annotated, NotRequired, TypedDict

@@ -1,7 +1,5 @@
 """The resources that HTTP connections share: slots, memory, loop time, timeouts and the error log."""
 
-from __future__ import annotations
-
 import logging
 from asyncio import AbstractEventLoop, TimerHandle
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """The route that reads the whole store in one order, a page at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A filter hides where the deleted events of a span are, so a reader counts them a
 If the page ends inside the span, the next page counts some of them again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from functools import cached_property

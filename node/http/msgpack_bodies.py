@@ -4,8 +4,6 @@ Nothing is unpacked generically. A map or list in the wrong position is rejected
 sixteen megabytes of empty arrays cost no more than one. Duplicate keys are detected too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Content negotiation (RFC 9110 §12.5): chooses a response's media type by `Accept`."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import mimeparse

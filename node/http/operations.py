@@ -9,8 +9,6 @@ the body, and the response schema from the type that the handler returns. Errors
 example reads what an earlier one has appended.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

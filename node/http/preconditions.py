@@ -5,8 +5,6 @@ An erasure changes a stream's events but not its version, so the tag cannot vali
 `Cache-Control: no-store`, and a read ignores these headers: it never gets a 304.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from allsource.node.http.errors import PreconditionFailed

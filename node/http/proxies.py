@@ -4,8 +4,6 @@
 headers that anyone can send. They count only on a connection from an address in `http.trusted_proxies`.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ parameters and the timeout.
 An unknown, repeated or out-of-range parameter is rejected with a message that says what is allowed.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import unquote_to_bytes
 

@@ -20,8 +20,6 @@ This module adds two things that msgspec lacks:
 No input costs more than a few nanoseconds per byte.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import threading

@@ -1,7 +1,5 @@
 """The routes that read streams, partitions, tags, marks and the cluster's status."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ cannot report a rejection while the other takes effect: it reports only after `s
 other has not committed, and never will.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A node's memory of its newest responses to requests with a key (see `idempotency`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

@@ -10,8 +10,6 @@ request to its peers, with `local=true`. Each node measures `max_bytes` over its
 results for one partition can differ, and the largest counts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ cannot express every rule: it counts characters, for example, and names are limi
 both values that these schemas allow and values that they forbid.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from allsource.storage.model.arguments import NUMBER_MAX

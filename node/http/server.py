@@ -1,7 +1,5 @@
 """The server that runs the HTTP application on one address until it is stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -4,8 +4,6 @@ is generated from them.
 An optional key is `NotRequired`. Callers must ignore unknown keys, since later versions may add some.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, NotRequired, TypedDict
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Submits the requests of HTTP callers to the service, and charges their pages to the memory budget."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

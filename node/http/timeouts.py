@@ -5,8 +5,6 @@ therefore arrive within a deadline, and a body or response must move a minimum n
 window. While the node works on a request, only the request's own timeout applies.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple
 

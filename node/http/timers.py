@@ -1,7 +1,5 @@
 """The routes that list pending timers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The route behind `allsource top`. The responding node asks its peers for their own reports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

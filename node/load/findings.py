@@ -3,8 +3,6 @@
 The limits are lower than those of `activity.slowness`, because the reader is already looking for a cause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from allsource.cluster.membership.status import WARN, StatusCondition

@@ -3,8 +3,6 @@
 Its own timer also runs before the node has joined. The lateness of that timer is the loop's delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

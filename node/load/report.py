@@ -1,7 +1,5 @@
 """The response of `GET /v1/cluster/top`. One node's report has the same form as the cluster's."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from heapq import nlargest

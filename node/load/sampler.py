@@ -6,8 +6,6 @@ square root in samples, and at most `STEP`. The weight doubles after every `STEP
 cost of a burst. The gaps are random, because fixed ones could always hit one request of a client's cycle.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from heapq import nlargest

@@ -3,8 +3,6 @@
 Followers count too, so a new leader has nothing to learn. Nothing runs without namespaces.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

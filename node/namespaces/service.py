@@ -4,8 +4,6 @@ Twice a second, it reports the local counts in a heartbeat, combines them with t
 starts the next round of counting. A write therefore reaches every quota within about two seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ node which has reported recently, then one whose count is final, then the one th
 failover or a move neither omits a partition nor counts it twice.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

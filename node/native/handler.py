@@ -1,7 +1,5 @@
 """Dispatches what arrives on the native port."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 

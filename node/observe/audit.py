@@ -7,8 +7,6 @@ most one line per `QUIET_S`, with a count.
 Every logged record is also passed to `keep`, which appends it to the stream `$audit` (`node.audit`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """Announces the expiry of a node's certificates: in its log, its metrics, its status and its readiness."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

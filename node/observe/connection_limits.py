@@ -1,7 +1,5 @@
 """Reports the connections that a node turns away at a limit: in its log, its metrics and its status."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator

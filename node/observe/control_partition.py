@@ -1,7 +1,5 @@
 """Names the control partition in a node's errors and log lines, because users do not know its number."""
 
-from __future__ import annotations
-
 from structlog.typing import EventDict
 
 from allsource.storage.model.errors import AllsourceError, NoMajority, NoOwner

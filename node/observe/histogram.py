@@ -9,8 +9,6 @@ and the cumulative counts are consistent. During a write, the sum, minimum and m
 record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 _SUB_BITS = 4

@@ -5,8 +5,6 @@ authenticated connection on the native port, and a request on the HTTP port. A s
 for days without a new call, so open calls are reported as well as the time of the last one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Literal, get_args

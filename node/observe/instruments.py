@@ -4,8 +4,6 @@ This thin layer over `LockFreeMetrics` keeps metric names out of the write and r
 one place what each outcome counts.
 """
 
-from __future__ import annotations
-
 from allsource.node.observe import metrics as names
 from allsource.node.observe.histogram import Histogram
 from allsource.node.observe.metrics import LockFreeMetrics, MetricsSnapshot

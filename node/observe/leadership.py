@@ -5,8 +5,6 @@ the log. A change therefore waits briefly for others in the same direction. A ch
 flushes the pending line at once, so the lines stay in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -6,8 +6,6 @@ very disk that it reports as full. `LogBackoff` logs it at once, and then with e
 A client or a peer controls how often its errors occur. `Throttle` logs them at a fixed rate, with a count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 
 FIRST_US = 1_000_000

@@ -1,7 +1,5 @@
 """Warns about host names that resolve to a loopback address, and so separate a node from its peers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -16,8 +16,6 @@ assignment, so each record counts exactly once: before or after the reset.
 A counter has a name and an optional label. The daemon uses the names below; others are exported too.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Reports a node's own pauses and slow syncs in its log and its status."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from structlog.typing import FilteringBoundLogger

@@ -1,7 +1,5 @@
 """The monitors of a process's ports, which the listeners update and the status reports."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from allsource.node.observe.certificate_watch import CertificateWatch

@@ -12,8 +12,6 @@ partitions a scrape takes 2 to 3 ms of the event loop, nearly all for formatting
 both with this module. `docs/operating/monitoring.md` says what to alert on.
 """
 
-from __future__ import annotations
-
 import platform
 import re
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Reports the files that a node reloads: a reload that has failed, and users that differ between nodes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 

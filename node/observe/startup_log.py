@@ -1,7 +1,5 @@
 """What a starting node logs about its store, its addresses and its security."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

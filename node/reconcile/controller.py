@@ -11,8 +11,6 @@ groups and what peers report, so a new leader continues where the last one stopp
 step after its first version.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reports this node's space in its heartbeats, and builds the `Inventory` from everyone's."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 

@@ -12,8 +12,6 @@ Meanwhile the node must not found a cluster of its own. It serves only after it 
 been added (`bootstrap`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping, Sequence

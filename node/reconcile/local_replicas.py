@@ -5,8 +5,6 @@ with a new number (`cluster.membership.replica_names`). The new number and the e
 written atomically (`Storage.drop`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 All nodes use the same words, so that a command shows each warning once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from allsource.cluster.membership.decisions import Obstacle

@@ -3,8 +3,6 @@
 Every node runs this. Only the `Controller` of the map's leader applies a decision.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple

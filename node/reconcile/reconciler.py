@@ -8,8 +8,6 @@ A map never erases a replica. A replica that the map reassigns keeps voting unti
 (`Ready.released`). A released or corrupt replica stays on the disk until `Eraser` knows of an intact one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol

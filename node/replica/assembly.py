@@ -1,7 +1,5 @@
 """Builds a `ServingNode` from its components, without starting it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol

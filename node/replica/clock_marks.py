@@ -4,8 +4,6 @@ Writers give up the order of causes and effects there (`storage.model.clock`), w
 time relies on. Once the clock has caught up, only this mark shows that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

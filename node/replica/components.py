@@ -1,7 +1,5 @@
 """The collaborators of a `ServingNode`, grouped by their job."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -10,8 +10,6 @@ An exception in any of these steps leaves a decision half applied (rule 31). So 
 one dropped. Work that can wait, such as metrics, comes last.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import ceil

@@ -3,8 +3,6 @@
 The exit must happen even if writing the last log line fails (rule 31).
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -8,8 +8,6 @@ Silence does not depose a busy leader: its followers commit without its disk, an
 contact with it. But they forward no requests to a node that is down, so the leader resigns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from structlog.typing import FilteringBoundLogger

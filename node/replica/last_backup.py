@@ -4,8 +4,6 @@
 was down, or joins later, learns it before it receives a deletion.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Each outcome goes first to the requests that wait for it, then to the durable re
 and last to the metrics and the log (rule 31). `assembly` builds the object.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

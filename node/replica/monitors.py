@@ -1,7 +1,5 @@
 """Periodic checks of a node's peers, disk and clocks, and the reactions to them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Collects what this node knows of the cluster's replica moves, for its status and its metrics."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache

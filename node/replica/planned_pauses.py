@@ -1,7 +1,5 @@
 """Transfers this node's leaderships before its storage pauses the process (rule 48)."""
 
-from __future__ import annotations
-
 import math
 
 from allsource.cluster.membership.registry import Readiness

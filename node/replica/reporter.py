@@ -1,7 +1,5 @@
 """Reports the changes of a node's replicas to the log and the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from structlog.typing import FilteringBoundLogger

@@ -20,8 +20,6 @@ partition has a newer deletion record, including a partition that has since move
 Nothing runs in a store that has never deleted, until an operator asks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence

@@ -15,8 +15,6 @@ finds all corruption there. This repair runs even when the scrub is disabled, be
 until it is done. Its pauses shrink with the load on the event loop.
 """
 
-from __future__ import annotations
-
 import time
 from asyncio import TimerHandle
 from collections.abc import Callable, Iterator

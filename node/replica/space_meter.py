@@ -1,7 +1,5 @@
 """Measures this node's replicas and disk, for its heartbeats."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """Describes the inventory's sizes and disks for the status and the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import nan
 

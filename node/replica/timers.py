@@ -10,8 +10,6 @@ Every replica also counts its pending and overdue timers, so that any node can r
 only after a commit, or once a timer is overdue. Nothing runs in a store without timers and labels.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress

@@ -7,8 +7,6 @@ was blocked counts, so nothing waits on a fast disk.
 The reads stay on the loop. Most are seeks and scans, which hold the GIL in any thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 from time import monotonic

@@ -8,8 +8,6 @@ An `AppendContext` also records whether any attempt may have put the append into
 whether a failure is a definite error or an unknown outcome.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Collection, Sequence
 from enum import Enum

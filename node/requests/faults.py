@@ -5,8 +5,6 @@ and the log gets at most one line a second, with a count. This applies only to w
 parsing, validating and reading. Any other failure ends the process (rule 31).
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 

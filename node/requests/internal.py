@@ -4,8 +4,6 @@ The service responds through a callback, because a future for each request would
 Code that is not on the hot path awaits a `PendingResult` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import Protocol

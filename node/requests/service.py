@@ -13,8 +13,6 @@ Event ids make appends idempotent, so an attempt that ended without a response c
 leader or the next. The caller learns that the outcome is unknown only if no retry resolves it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The interface that keeps a record out of the log until every member can store its format."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from allsource.storage.model.errors import UpgradeRequired

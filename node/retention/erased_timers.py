@@ -1,7 +1,5 @@
 """Finds the pending timers that may have been set together with erased events (rule 146) on a node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Which consumer groups exist, and which streams they can follow (rule 148)."""
 
-from __future__ import annotations
-
 from allsource.cluster.protocol.requests import ListStreams, ReadStream, StreamPage, StreamsPage
 from allsource.node.admission.users import Users
 from allsource.node.requests.internal import SubmitSystem, call, gather_all

@@ -9,8 +9,6 @@ Suspended policies stay suspended unless the change asks to resume them (rule 13
 so it holds for every client.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, StreamPage

@@ -1,7 +1,5 @@
 """The background rounds in which a node removes what the store has derived from removed events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

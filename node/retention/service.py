@@ -11,8 +11,6 @@ which start new passes for the other policies. A change restarts only the passes
 Until the first policy is set, a node with a replica of the policies' partition makes no request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence

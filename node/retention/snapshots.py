@@ -4,8 +4,6 @@ In the background, each leader follows the deletion records of its own partition
 checks those of all partitions, so that a change of leaders cannot leave one out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 

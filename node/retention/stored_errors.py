@@ -10,8 +10,6 @@ The leader of a group's stream also erases the errors of resolved failures (`gro
 Nothing is stored about the progress. A node checks everything once after it has started.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import suppress

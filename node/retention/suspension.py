@@ -5,8 +5,6 @@ A copy matters only if this node starts a history from it. One that follows its 
 forgets that it was a copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from structlog.typing import FilteringBoundLogger

@@ -8,8 +8,6 @@ If UmaDB is installed (`pip install umadb`), it does the same work with its defa
 server without replication. Its client blocks, so each writer has a thread and a connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

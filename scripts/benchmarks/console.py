@@ -11,8 +11,6 @@ Heartbeats are rare, because their cost varies by more than a view costs. `--bro
 Chromium.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

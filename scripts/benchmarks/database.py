@@ -11,8 +11,6 @@ systems reverses from round to round. A run takes about six minutes.
 --only        `rates` of commands and deliveries, the costs of many `groups`, or an `idle` worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """The workloads of `database`, once for a client and once for the `eventsourcing` library."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -12,8 +12,6 @@ with fsync.
 `--against` names the other checkout, which needs its own `.venv`.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ It reads the name of a workload from each input line, and prints the events per 
 queries. Another checkout's Python runs this file too, so it uses only what the previous release has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

@@ -25,8 +25,6 @@ hypervisor, which pauses a busy core now and then.
 the interference, because the nodes also serve others while a request waits for the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -10,8 +10,6 @@ process, with the writers in this process and the reader in a third. `--writers`
 flight: by default 1 for a repository and 4 for a node. `--batch` is the number of events in an append.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tempfile

@@ -10,8 +10,6 @@ calculation: it also multiplies work that is independent of the interval, and it
 that test idle connections. `elections` must be 0, or the cluster was not idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

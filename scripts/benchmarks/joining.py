@@ -9,8 +9,6 @@ Writers that never pause saturate the cores of a small machine, so any other wor
 polls it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -6,8 +6,6 @@ together while a relay runs. A delay lasts from the start of the COMMIT until a 
 The writers, the relay and the subscriber share one process, and the cluster has three nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

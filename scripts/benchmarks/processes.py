@@ -12,8 +12,6 @@ cluster's CPU time counts, but the other one idles beside it. The table has the 
 of their ratios. The CPU time includes what the nodes use when idle, which the last column shows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence

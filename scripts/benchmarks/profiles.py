@@ -7,8 +7,6 @@ include no CPU time, no limit of bandwidth, and no link to the client.
 --seconds  The virtual time for which each cluster's latencies are sampled before that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from statistics import median, quantiles

@@ -10,8 +10,6 @@ which of the original's figures (10-20 ns per push, 10 ns per record) Python can
 read below 1 us, depends on RocksDB, and `scripts/bench.py storage` measures it.
 """
 
-from __future__ import annotations
-
 import platform
 import queue
 import sys

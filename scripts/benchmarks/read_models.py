@@ -10,8 +10,6 @@ node with RocksDB. The worker is another process. A run takes about four minutes
 --only        The styles of read model.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -6,8 +6,6 @@ and its directory deleted. Its replacement counts from `cluster replace` until i
 up, with the default limits on copying and without other load.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 

@@ -14,8 +14,6 @@ in seconds and `--rate` the events per second. For cost, `--rounds` counts pairs
 each.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

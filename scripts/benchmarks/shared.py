@@ -1,7 +1,5 @@
 """The setup that the benchmarks share: their command line, temporary clusters, and child processes."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import inspect

@@ -5,8 +5,6 @@ node, and starts it again, which moves the write-ahead log into tables. It then 
 blob files. Each append waits for the previous one in its partition, so no two share a log entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable

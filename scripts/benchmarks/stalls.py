@@ -5,8 +5,6 @@ used while one such probe waited, so other load on the machine does not count. A
 iterations, which makes the figure an upper bound. The exit status is 1 if a row exceeds `--bound-ms`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

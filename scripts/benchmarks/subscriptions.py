@@ -9,8 +9,6 @@ It starts a temporary cluster, and this process is the client:
   group         `--events` stored events through a consumer group of one member, in batches
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -5,8 +5,6 @@ token. Each round runs all three, so that noise affects them equally. It prints 
 the ratio to the plain cluster.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import ExitStack, redirect_stdout

@@ -10,8 +10,6 @@ A row counts all processes: the nodes, the command and its workers. The disk mus
 --idle     How many seconds to watch a retention policy that has nothing to delete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -9,8 +9,6 @@ If a licence is not in `ALLOWED`, the script writes nothing and exits with statu
 first.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -3,8 +3,6 @@
 Run it after changing a command or an option: `.venv/bin/python scripts/generators/cli_reference.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import copy
 from pathlib import Path

@@ -5,8 +5,6 @@ Pages link to files outside `docs/` by relative path, which works in a checkout.
 Markdown becomes a page with one code block.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path

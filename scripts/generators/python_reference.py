@@ -6,8 +6,6 @@ The pages are plain Markdown, so that they can be read in the repository without
 each exported name to a page, and `INTERNAL` lists the members that only the library itself calls.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

@@ -6,8 +6,6 @@ The types cover the routes that the client's source names, with their JSON bodie
 change to any other route therefore needs no Node.js.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Gives each request of an ASGI application its own context. It needs no web framework."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """The start and the end of a client's calls, which are the same for a cluster and for a database."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 

@@ -6,8 +6,6 @@ never a wrong result. So any response may update it.
 `Routes` chooses the connection for a call from it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress

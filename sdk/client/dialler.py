@@ -4,8 +4,6 @@ Dialling works as between nodes (`cluster.sockets.dialling`). An attempt may tak
 timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl

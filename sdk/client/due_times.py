@@ -1,7 +1,5 @@
 """The due times of a schedule, and the ids of their events. Pure. Times are whole seconds since 1970."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from datetime import UTC, datetime, timezone, tzinfo
 from hashlib import blake2b

@@ -5,8 +5,6 @@ or it raises `OutcomeUnknown`, which means that an append may have committed and
 the same event ids. Reads never raise `OutcomeUnknown`.
 """
 
-from __future__ import annotations
-
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Rejected, Unavailable
 

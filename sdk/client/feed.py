@@ -4,8 +4,6 @@ A replica that lags waits until it has the requested events, so a subscription n
 node fails, the same read goes to another one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Finds the consumer groups of a store."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

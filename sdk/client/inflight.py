@@ -4,8 +4,6 @@ Without a bound, a fast producer would fill its memory with calls for a slow clu
 out before it was sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import NamedTuple

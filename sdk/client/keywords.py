@@ -1,8 +1,7 @@
 """The further keyword arguments of `Client.consumer` and `Client.read_model`. Each is a field of `Options`,
 and None by default."""
 
-from __future__ import annotations
-
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from functools import wraps
 from inspect import Parameter, signature
@@ -33,8 +32,8 @@ def takes[**P, T](keywords: type) -> Callable[[Callable[P, T]], Callable[P, T]]:
     def decorate(method: Callable[P, T]) -> Callable[P, T]:
         *named, _ = signature(method).parameters.values()
         more = [
-            Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=kind.__forward_arg__)
-            for name, kind in keywords.__annotations__.items()
+            Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=text)
+            for name, text in get_annotations(keywords, format=Format.STRING).items()
         ]
         whole = signature(method).replace(parameters=[*named, *more])
 

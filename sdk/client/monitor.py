@@ -5,8 +5,6 @@ until their deadlines after another node has taken over. So a node that owes res
 probed. While it stays silent, the other nodes are asked for the current leaders, and get its local reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Protocol

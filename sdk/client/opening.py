@@ -6,8 +6,6 @@ server that is not a node, will do the same later. The caller then gets that rea
 timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ CPU's caches more than the scan itself. The events of a chunk share one timestam
 single placeholder for them, and the scan unpacks the chunk when it is due.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from itertools import groupby

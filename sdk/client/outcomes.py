@@ -3,8 +3,6 @@
 A handler can use any client, with another user or another store, and an error does not name its client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ not advance also stops it, because it would be requested forever.
 A stream's iteration never leaves a hole: it raises `EventsDeleted` if events are deleted ahead of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence

@@ -5,8 +5,6 @@ erasure or an import. Each append expects the version that its worker has read. 
 ascending, and does not rely on the deduplication window. The time is the store's, by which timers fire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -5,8 +5,6 @@ batch or a queue. An append of marks alone passes the turn on at once, and only 
 same marks. All groups of a process can therefore store their positions with one statement.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Coroutine

@@ -5,8 +5,6 @@ fill. A call never joins a statement that has started, so it sees every earlier 
 for a reason that a retry does not remove, each of its calls runs alone, and gets its own outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence

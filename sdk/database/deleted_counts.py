@@ -5,8 +5,6 @@ window has passed. A position of an unknown stream stays counted, so the count i
 The statement can cost as much as the page, so other readers go without it.
 """
 
-from __future__ import annotations
-
 from allsource.database.store import Store
 from allsource.storage.model.partition import DELETIONS
 

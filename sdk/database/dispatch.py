@@ -7,8 +7,6 @@ trips, so a handler that blocks the application's loop would otherwise delay eve
 Waking another thread is expensive, so concurrent calls and outcomes cross together.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine

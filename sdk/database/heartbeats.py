@@ -11,8 +11,6 @@ so one group cannot delay another. If it fails, each heartbeat is sent alone.
 Marks fence the members, so a lost row only moves partitions. The commit therefore waits for no disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from functools import partial

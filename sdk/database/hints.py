@@ -5,8 +5,6 @@ append as a statement of its own, which waits for no disk. Repositories send non
 pooler gets none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

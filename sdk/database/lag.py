@@ -4,8 +4,6 @@ The server counts the application's events. It returns those that the library ma
 type, so that the same functions as on a node decide whether a handler expects them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from allsource.cluster.protocol.requests import Lag, ReadLag

@@ -1,7 +1,5 @@
 """The pages of timers, of the ids of deleted events, and of a search by event id."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

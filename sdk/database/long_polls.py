@@ -6,8 +6,6 @@ erased event is not delivered, and a reader that has stopped costs no memory.
 The loop slows down while nothing is appended. A hint wakes it at once (`hints`).
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from allsource.database.batches import LOOKUPS_MAX, READ_S, Batches

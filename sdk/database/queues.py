@@ -4,8 +4,6 @@ A caller that gives up leaves its queue, but work that has started goes on. Canc
 its connection, and an overloaded server would then also have to start a process for each late call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import nullcontext

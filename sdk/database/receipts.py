@@ -1,7 +1,5 @@
 """The receipts of erasures in a database, and the scavenge that one of them starts."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

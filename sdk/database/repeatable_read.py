@@ -4,8 +4,6 @@ A node finds in its log which timers were pending at an exported position. A dat
 ones, so an export that followed the application's writes would never catch up with them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from functools import partial

@@ -6,8 +6,6 @@ No timeout of the server interrupts that write. For TCP, the server's kernel can
 Unix socket, another client must end the session.
 """
 
-from __future__ import annotations
-
 from allsource.storage.postgres.driver import SILENCE_S
 
 BLOCKED_S = 5.0

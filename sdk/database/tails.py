@@ -3,8 +3,6 @@
 It covers only the usual case. Where events are missing, large or many, `pages` serves each read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, NamedTuple
 

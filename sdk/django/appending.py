@@ -1,7 +1,5 @@
 """Appends through the outbox, in Django's transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The app's configuration, which Django finds by this module's name."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The clients of a Django process, which follow overridden settings and test databases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial, wraps

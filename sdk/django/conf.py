@@ -1,7 +1,5 @@
 """Reads the settings `ALLSOURCE` and `DATABASES`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from pathlib import Path

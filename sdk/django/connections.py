@@ -1,7 +1,5 @@
 """The connections of a consumer's threads. Django itself checks and returns them only around a request."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ Django's test runners replace the `NAME` of each database in place, and send no 
 the real names at its start, and a client compares them with the current ones.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The outbox, the relay and the consumers use plain SQL, as they do without Django
 SQL too, so Django creates tables from these models only for tests without migrations.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Self
 
 from django.db import connections, models

@@ -8,8 +8,6 @@ The call of a `consumer` cannot be repeated so. After its `advance`, a standby's
 those of the table's connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial

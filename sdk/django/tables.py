@@ -4,8 +4,6 @@ Django has one connection for each thread, and checks and closes it only around 
 requests. So a thread closes its connections after a failure, which replaces a stale one, and when it ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import copy_context

@@ -1,7 +1,5 @@
 """Runs the relay and an application's consumers inside a test, on the node of the pytest plugin."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager

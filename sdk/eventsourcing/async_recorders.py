@@ -7,8 +7,6 @@ They work in any event loop, and in several, because the repository has its own 
 call abandons it, but an abandoned append may still commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from uuid import UUID

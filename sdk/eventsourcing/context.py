@@ -3,8 +3,6 @@
 The recorders only pass calls to that loop, from another thread or another event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

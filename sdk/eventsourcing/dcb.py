@@ -12,8 +12,6 @@
 The `uuid` is not the event's id, because the library may append the same one again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import groupby

@@ -1,7 +1,5 @@
 """`AllsourceFactory`: creates recorders from an application's settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote

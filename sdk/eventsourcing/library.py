@@ -6,8 +6,6 @@ ids are strings, a source is a `context_name`, and an event has its own UUID and
 number, because version 10 is a pre-release.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 from importlib import import_module
 from importlib.util import find_spec

@@ -12,8 +12,6 @@
 A program that reads the events over HTTP therefore sees JSON with the application's own names.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 from uuid import UUID
 

@@ -10,8 +10,6 @@ reaches its number. A new store starts at 1, as the library expects, so its foun
 fork without a recorded cause, because followers already track the plain numbers after it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX

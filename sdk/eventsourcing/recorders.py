@@ -5,8 +5,6 @@ They can be extended like the library's SQL recorders. A materialized view deriv
 position.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Any

@@ -15,8 +15,6 @@ A deleted aggregate does not exist, and can be created again. A selection that n
 events raises `EventsDeleted`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

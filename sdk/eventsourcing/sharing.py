@@ -14,8 +14,6 @@ waits for, delegate the close to another thread.
 At interpreter exit the repositories close first, while their threads can still respond.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

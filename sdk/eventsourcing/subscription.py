@@ -1,7 +1,5 @@
 """Subscriptions to an application's sequence, for threads and for asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence

@@ -12,8 +12,6 @@ marks. Every later relay uses the same marks, whoever its user is.
 The node of a test ends with the test, so it binds no outbox.
 """
 
-from __future__ import annotations
-
 from allsource.client.client import Client
 from allsource.outbox.term import FENCES, fence_of
 from allsource.storage.model.errors import AccessDenied, InvalidRequest

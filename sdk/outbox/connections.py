@@ -4,8 +4,6 @@ Libraries are recognized by the names of their classes, so that none of them has
 proxy is recognized by what it wraps, and the statements go through the proxy.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Sequence
 from contextlib import closing

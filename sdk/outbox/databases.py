@@ -4,8 +4,6 @@ A connection opens at its first use, and again after a failure. Its methods rais
 attempt may succeed, and otherwise `StorageFault`. No error message contains the password.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Sequence

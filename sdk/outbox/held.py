@@ -1,7 +1,5 @@
 """The rows that the store has rejected, and what an operator can do with them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -30,6 +28,10 @@ class HeldRow(NamedTuple):
     waiting: int
 
 
+type _Rows = list[HeldRow]
+"""In `HeldRows`, the name `list` is a method."""
+
+
 class HeldRows:
     """Lists and resolves the held rows of the outbox at `url`, as `allsource outbox` does. It needs no
     connection to the cluster, and a relay may be running. The methods raise `Unavailable` or `StorageFault`
@@ -39,7 +41,7 @@ class HeldRows:
         database_of(url)
         self._url = url
 
-    async def list(self) -> list[HeldRow]:
+    async def list(self) -> _Rows:
         """The held rows, oldest first."""
         return [_held_row(row) for row in await self._run((f"{_HELD} ORDER BY id", ()), only_reads=True)]
 

@@ -3,8 +3,6 @@
 The definitions equal those of `schema.py` and of the read models' `tables.py`, as Alembic compares them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

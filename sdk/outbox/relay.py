@@ -4,8 +4,6 @@ The lease only keeps two relays from fencing each other in turns. Correctness do
 clock (`term`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

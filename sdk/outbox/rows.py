@@ -4,8 +4,6 @@ A row holds a finished request. Its event ids are therefore fixed when the row i
 sends the same events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ outbox's identity and the lease of the active relay. `metadata.py` and Django's 
 tables. Django creates no column defaults from its models, so an INSERT names every NOT NULL column.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from allsource.client.read_models.search_path import is_present

@@ -1,7 +1,5 @@
 """The relay's statements on the outbox's tables. They are the same for PostgreSQL and SQLite."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable
 

@@ -17,8 +17,6 @@ the client dates it after them. Rows of transactions that overlapped are sent to
 partition, whose fence must move in sequence.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """`Outbox`: the application's side, which validates an append and writes it as a row."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterable

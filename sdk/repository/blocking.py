@@ -4,8 +4,6 @@ Like `BlockingClient`, it runs an event loop in a thread, and derives its method
 ones.
 """
 
-from __future__ import annotations
-
 from types import TracebackType
 
 from allsource.client.blocking import BlockingSubscription

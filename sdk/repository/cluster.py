@@ -4,8 +4,6 @@ Its address is `allsource://host:port,host:port?secret=...`. A typo, such as a m
 `#`, can put the secret anywhere in the address. So no error here quotes a part that could contain it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

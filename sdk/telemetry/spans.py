@@ -5,8 +5,6 @@ An event's trace is stored in its metadata, as `traceparent` and `tracestate` (W
 Baggage is left out, because it is not meant to be stored permanently.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping

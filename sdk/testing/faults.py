@@ -4,8 +4,6 @@ Everything here runs in the node's loop. A request that passes has its real effe
 one that a real node could give.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ stops it. Its public remedy, the ignore list, does not help here: it applies to 
 so it would also give the real date to a handler that allsource calls.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

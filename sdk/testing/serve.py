@@ -4,8 +4,6 @@ It prints the node's HTTP address, and runs until its standard input closes, so 
 process. Each line of input is a number of milliseconds for `advance`, and gets the response `ok`.
 """
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 

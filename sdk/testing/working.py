@@ -8,8 +8,6 @@ Unless the test keeps their real retries, the consumers get one attempt and `poi
 itself decides what counts as a failure, as it does in production, and ends with the handler's error.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import (

@@ -4,8 +4,6 @@ The two differ only in the result of `read_stream`. `read_page` converts either 
 other code depends on the kind of store.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from functools import partial

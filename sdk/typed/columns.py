@@ -4,8 +4,6 @@ A column is a list of the objects that have the same place in a value, such as t
 an order. Python code then runs once for each column, and not once for each object.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from datetime import date, datetime, time, timedelta

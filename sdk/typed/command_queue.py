@@ -14,8 +14,6 @@ its `decide` waits for another command, and if it finds the store unavailable, b
 would otherwise time out one after the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -9,8 +9,6 @@ the expectation with which it would have stored events. A later call looks for t
 it has loaded a newer state than the first call did, it also finds that call's key.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -10,8 +10,6 @@ shows a loss. There is one comparison, with three standards:
 A difference names a place and classes, but no value or key, because it ends up in logs.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from datetime import date, datetime, time, timedelta, timezone

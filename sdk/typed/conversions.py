@@ -5,8 +5,6 @@ snapshot therefore lists the conversions that turn the decoded copy into the ori
 proposal, and `states` compares the result with the original before it stores them.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, OrderedDict, defaultdict
 from copy import copy

@@ -5,8 +5,6 @@ repeats an append of the old one. Only the program's classes can tell that the v
 conflict, the append is sent once more, with the stored bytes in the place of equal values.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the classes whose own `==` proves that an event is stored whole, without `comparison`."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from datetime import date, datetime, timedelta

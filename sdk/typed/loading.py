@@ -11,8 +11,6 @@ hold that data. No change of `evolve` can be detected, because it may call any f
 snapshots only if the application has given its code a version.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Reads the events that `Typed.update` decides on: all that match a query, or the newest of each item."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -6,8 +6,6 @@ cannot be replaced, so a record that leads to such an alias has a stand-in too. 
 fields, and passes them to its constructor.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ A store selects by the stored name alone, so it is asked for the former names to
 can be upcast to different types, so the reader then checks each event that it gets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from allsource.storage.model.deletion.deletions import TYPES as NOTICE_TYPES

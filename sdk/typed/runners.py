@@ -1,7 +1,5 @@
 """How a command waits: as a task of an event loop, or by blocking its thread (`blocking`)."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine

@@ -8,8 +8,6 @@ A set whose members are made of numbers, UUIDs and times with a zone keeps its o
 on the process, and a retry must still match the bytes that are already stored.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 from datetime import datetime, time, timedelta

@@ -10,8 +10,6 @@ Old snapshots are left to a retention policy. Deleting them here would need the 
 itself removes those of a stream that has lost events (rule 107).
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any, NamedTuple
 

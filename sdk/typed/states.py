@@ -1,7 +1,5 @@
 """Converts between a state and the data of its snapshot, without changing anything about the state."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

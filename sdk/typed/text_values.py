@@ -5,8 +5,6 @@ type cannot be a text, and the text has exactly one meaning in that type. Any ot
 decoder reports it.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection, Mapping

@@ -4,8 +4,6 @@ A member records its stop itself, so that its successor does not take the unfini
 (`client.consuming.claim`). With a blocked loop it cannot, so a thread does that on a connection of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """A worker's health endpoint. It needs no authentication, so its reasons quote no error."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 

@@ -8,8 +8,6 @@ does a handler that may mask secrets. Two rules say what the worker prints:
 - A record of allsource, unless such a handler prints it on the console. A failure must not go unreported.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A database has no node that would notice a group without members, so a worker re
 cluster it reports its own, which its grants cover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -3,8 +3,6 @@
 Only a scrape starts a measurement, so a worker that nobody scrapes puts no load on its store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from bisect import bisect_left

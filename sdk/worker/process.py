@@ -9,8 +9,6 @@ One stop often arrives twice: a terminal or systemd signals all processes, and a
 forwards its own signal as well. So a signal only counts as the second after `SAME_STOP_S`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """The relays of outboxes, as jobs of a worker."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 
 from allsource.client import BlockingClient, Client

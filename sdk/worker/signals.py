@@ -5,8 +5,6 @@ earlier handlers back. The signals are blocked during the fork, or the child wou
 before then.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -4,8 +4,6 @@ Modules are imported, and plain factories are called, before the event loop runs
 and use libraries that refuse to work inside a loop, as Django's ORM does.
 """
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format
 from collections.abc import Callable, Iterator

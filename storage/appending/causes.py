@@ -1,7 +1,5 @@
 """The `Cause` that a handler's changes of timers carry (`storage.model.timer_state.timer_causes`)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar

@@ -12,8 +12,6 @@ something from an ended block, or silently be left without labels. `ContextMiddl
 so a block within one of its requests covers its tasks until that request ends.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping

@@ -12,8 +12,6 @@ A handler of single events repeats its appends exactly, but an import stores the
 So after a conflict, it asks in the same way whether all of its events are stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar

@@ -13,8 +13,6 @@ with a new id. These remain retries:
 The memory is bounded, and shared by all stores of the process. A forgotten event is sent with its own id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

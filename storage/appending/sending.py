@@ -1,7 +1,5 @@
 """Sends an append to which a client or a repository adds something."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from functools import partial
 

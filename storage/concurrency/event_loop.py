@@ -4,8 +4,6 @@ asyncio stores a task's exception until somebody awaits the task, and nobody awa
 run forever. Without a restart, one unexpected error would end its work silently.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

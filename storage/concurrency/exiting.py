@@ -6,8 +6,6 @@ every `atexit` handler, including those that run after ours. `atexit` releases t
 all handlers have run, and before finalization begins, so an argument's finalizer runs in between.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

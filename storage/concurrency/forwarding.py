@@ -5,8 +5,6 @@ through `ParamSpec`, and `help`, `inspect.signature` and `get_type_hints` throug
 forms of an API cannot differ.
 """
 
-from __future__ import annotations
-
 from annotationlib import Format, get_annotations
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from functools import wraps

@@ -8,8 +8,6 @@ As in `loop_thread`, no lock is taken: `dict.setdefault` atomically chooses the 
 is detected by the process id, because servers that fork in C run no hooks.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextvars import Context

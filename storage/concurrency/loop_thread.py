@@ -15,8 +15,6 @@ Nothing is closed at exit, so that every `atexit` handler can still make calls. 
 returned is already durable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

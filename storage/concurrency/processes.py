@@ -6,8 +6,6 @@ They are new interpreters, because a forked child cannot use RocksDB. Unlike tho
 they do not import the main module, and end when their parent does. Their files must tolerate a kill.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Runs many requests with a bounded number in flight."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 

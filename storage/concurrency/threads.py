@@ -9,8 +9,6 @@ An executor refuses work once the main thread has returned, although other threa
 still run. `in_thread` then starts a thread of its own.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import os

@@ -5,8 +5,6 @@ So a large append closes a gate behind itself, and later appends wait there. The
 iteration, and can still share a write, which a lock would prevent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable

@@ -5,8 +5,6 @@ a timer fires once even if several processes on one database try. A firing that 
 only the timers of its partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable

@@ -9,8 +9,6 @@ on the event loop instead, because waking the thread and being woken by it would
   row, and each of them must have been quick.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from time import monotonic_ns

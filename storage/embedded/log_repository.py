@@ -7,8 +7,6 @@ Reads use the engine in `storage.reading`. A stream is read without awaiting bet
 deletion can overtake the read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

@@ -8,8 +8,6 @@ A node fills an entry with up to a thousand appends, and caches decoded entries 
 repository has no such cache, and a read decodes the heads of a whole entry, so its entries stay small.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 from types import coroutine

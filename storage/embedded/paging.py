@@ -4,8 +4,6 @@ A read stops at the end that it saw first, whatever is appended meanwhile. A str
 a hole: it raises `EventsDeleted` if events are deleted ahead of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from allsource.storage.model.answers import StreamInfo

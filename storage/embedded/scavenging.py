@@ -6,8 +6,6 @@ runs it one call at a time, and throttles the background runs.
 `LogScavenging` is that function for the stores that have a log: it expires, rewrites and purges.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """What the removal of snapshots (`storage.snapshot_removal`) reads from a repository."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
 from allsource.storage.model.answers import Removals, StreamInfo, removals_of

@@ -12,8 +12,6 @@ removes it. So does the next start of the store, if it is in the data directory 
 This module is independent of RocksDB; `rocksdb.checkpoint` supplies the contents.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

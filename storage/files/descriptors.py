@@ -4,8 +4,6 @@
 available for sockets.
 """
 
-from __future__ import annotations
-
 DATABASE_FILES_MIN = 64
 DATABASE_FILES_MAX = 65_536
 """Enough for terabytes of data. Each open file costs some memory."""

@@ -19,8 +19,6 @@ db/ is missing, the database is never re-created, because the node would lose it
 `claim_directory` rejects a checkpoint for the same reason; `claim_existing` accepts one.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Sequence

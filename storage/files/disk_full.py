@@ -5,8 +5,6 @@ nothing and can be retried. `DiskRanFull` means that a write was in flight, and 
 until it is reopened.
 """
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Durable writes of small files that only the current user can read."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

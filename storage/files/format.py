@@ -1,7 +1,5 @@
 """FORMAT: the file that identifies a data directory's owner, and marks a checkpoint."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """The file ERASURES, in which a node tells its checkpoints of the erasures since (rule 145)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path

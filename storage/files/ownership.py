@@ -4,8 +4,6 @@ A service runs as a user of its own, and its files are private. It could not rea
 repairs for it. A file system may refuse to change an owner, which is not an error here.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

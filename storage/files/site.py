@@ -4,8 +4,6 @@ Older files that are written over a store's own keep their site. The file db/STA
 start re-creates it, and writes the file's own creation time into it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

@@ -14,8 +14,6 @@ A failed sync is never retried (RULES.md rule 16): a kernel may report a failed 
 successful retry proves nothing. Any other error that ends the thread is also reported as a failed sync.
 """
 
-from __future__ import annotations
-
 import os
 from asyncio import AbstractEventLoop
 from collections.abc import Callable

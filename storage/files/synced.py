@@ -1,7 +1,5 @@
 """`SyncedMark`: a file beside the database that records how far it is known to be synced."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from pathlib import Path

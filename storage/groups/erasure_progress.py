@@ -4,8 +4,6 @@ A *read model* is here any consumer group that has a table, or asks for notices.
 deletions count, and not those of truncations.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing, suppress

@@ -7,8 +7,6 @@ which claims it again and continues from the new position. A group with a table 
 skip is also stored in a mark of its own, which the next claim applies to the table.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable

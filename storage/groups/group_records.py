@@ -4,8 +4,6 @@ Any consumer of a group may append to these streams. A malformed record is ignor
 the state of this group or of others in a list.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing, suppress

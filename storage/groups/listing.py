@@ -5,8 +5,6 @@ all examine the same events. So a list counts for `COUNTING_S`. After that, the 
 number of positions. That is an upper bound, so it never hides a group that is behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The move changes all positions, and cannot reach every table that has some. So i
 the group's definition, and a member converts its table (`client.read_models.conversion`).
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing, suppress
 
 import msgspec

@@ -6,8 +6,6 @@ reads every stream with the caller's grants, starting at the last known link. If
 after a restore, the positions are discarded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Lets a read of many partitions continue without those that are unavailable."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 

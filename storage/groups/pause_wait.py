@@ -4,8 +4,6 @@ A member learns of a pause from its next heartbeat. It gives up its partitions, 
 heartbeat, without waiting for the calls in progress. The coordinator tells who has confirmed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count

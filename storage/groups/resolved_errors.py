@@ -4,8 +4,6 @@ An error can quote anything that the handler has looked up, so the removal of it
 The decision uses only the group's records and marks. It therefore also covers deleted groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from allsource.storage.groups.group_records import StoredMark, apply_link, generation_of

@@ -4,8 +4,6 @@ A group stores positions in partitions, so a bisection of the stream finds the v
 A notice of a removal counts for the stream that it is about, although it has no version there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from typing import Literal, NamedTuple, Protocol

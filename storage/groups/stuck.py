@@ -1,7 +1,5 @@
 """Decides which consumer groups need an operator, for the commands, the HTTP API and the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -20,8 +20,6 @@ Each replica converts its own log, and all must produce identical bytes. An entr
 its record and the records before it. Chunks stay uncompressed, because zstd's output varies by version.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import struct

@@ -23,8 +23,6 @@ The keys and values of a format-1 database, big-endian. Its other families are i
              "m", name                  a value of `Storage.get_meta`
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import struct

@@ -5,8 +5,6 @@ into the result of today's 0001, the remaining migrations run as usual, and `con
 tags and rewrites a node's log. A crash or a full disk rolls all of it back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from importlib import resources
 from typing import Any, Protocol

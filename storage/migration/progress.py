@@ -4,8 +4,6 @@ The level is WARNING, so the lines reach standard error in a program that has no
 node copies them into its own log.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from time import monotonic

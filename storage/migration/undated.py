@@ -5,8 +5,6 @@ entry misleads a search by time, and retention takes its events for expired. It 
 next entry, which is not earlier than its true time.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

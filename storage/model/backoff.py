@@ -1,7 +1,5 @@
 """Exponential backoff: how long a retry loop waits before its next attempt."""
 
-from __future__ import annotations
-
 _DOUBLINGS_MAX = 60
 """A loop may fail for days, and a larger power of two would overflow a float."""
 

@@ -3,8 +3,6 @@
 It is installed only where it has a wheel. The first call loads it, because a client never needs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 

@@ -12,8 +12,6 @@ If a leader rejects `after_us` as too far ahead, the writer *gives that timestam
 leader's time, and its later appends are no longer ordered after the event that had the timestamp.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from allsource.storage.model.answers import AppendResult

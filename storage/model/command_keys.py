@@ -7,8 +7,6 @@ append, takes no version or position, and appears in no read of events.
 Rows have a fixed size, and are joined, oldest first.
 """
 
-from __future__ import annotations
-
 import struct
 from hashlib import blake2b
 from typing import Annotated, NamedTuple

@@ -1,7 +1,5 @@
 """Reads the version in an `ETag`, for the HTTP API and for applications."""
 
-from __future__ import annotations
-
 import re
 
 from allsource.storage.model.arguments import describe_value

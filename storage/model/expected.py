@@ -5,8 +5,6 @@ a version >= 1 means exactly that version, 0 means `no_stream`, and two negative
 `any` and `exists`. The HTTP API uses the same three keywords.
 """
 
-from __future__ import annotations
-
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.errors import InvalidRequest
 

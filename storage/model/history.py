@@ -11,8 +11,6 @@ history at some number are equal up to that number, as Raft's logs are with term
 tokens and read models therefore store the history of the last event that they have seen.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import dropwhile

@@ -1,7 +1,5 @@
 """The identity of a data directory. Peers remember it to detect a wiped or copied directory."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 FOUNDING_ID = "founding_id"

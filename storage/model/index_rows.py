@@ -9,8 +9,6 @@ In a row, `index` is the log index of an entry, and `part` and `append` count fr
 mark has a row for each move. A filler (rule 113) has no rows.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ of `Match` items, and selects the events that match any of them. The classes are
 are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any, NamedTuple, Self
 

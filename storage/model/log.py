@@ -4,8 +4,6 @@ Consensus creates these values and a `Storage` stores them, so neither depends o
 versions and indexes count from 1, and 0 means none. Partitions count from 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

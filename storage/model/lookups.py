@@ -6,8 +6,6 @@ reads and appends work in *steps*: they let the event loop run whenever `Lookups
 `STEP_WORK`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 

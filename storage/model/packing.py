@@ -4,8 +4,6 @@ msgspec produces the same bytes as msgpack-python (a test compares them) in a qu
 values of some hundred kilobytes, which msgpack-python copies several times, it takes a fiftieth.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgpack

@@ -3,8 +3,6 @@
 Each part of an append has its own labels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from allsource.storage.model.chunks import Chunk, PackedEvent, has_erased_event, unpack_chunks

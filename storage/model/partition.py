@@ -10,8 +10,6 @@ They are in the *control partition*, whose number equals the partition count.
 This module is in `storage` rather than `cluster` because embedded repositories are partitioned too.
 """
 
-from __future__ import annotations
-
 import unicodedata
 import zlib
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ characters, surrogates, line separators, spaces other than U+0020) is escaped as
 keeps its meaning.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -12,8 +12,6 @@ The young generation is the dict itself, so a hit, which is on the path of every
 code. Only a miss calls `__missing__`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from typing import Generic, TypeVar
 

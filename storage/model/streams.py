@@ -8,8 +8,6 @@ A stream that was truncated, or deleted and reopened, holds the events from `fir
 that reopens a deleted stream counts from 1 until it is saved, and then takes the stored versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

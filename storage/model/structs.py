@@ -1,7 +1,5 @@
 """Base classes for the structs of compiled modules. This module is not compiled (`node.compiled`)."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 import msgspec

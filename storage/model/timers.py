@@ -10,8 +10,6 @@ A record's *history* says what became of the newest timer of each name. An impor
 timer that is pending in the *source*, the exporting cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import Annotated, Any, NamedTuple

@@ -1,7 +1,5 @@
 """Conversions between stored microseconds, `datetime` and RFC 3339 text."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache

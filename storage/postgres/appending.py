@@ -15,8 +15,6 @@ end, the transaction is rolled back (`LongSearch`), and the search catches up wi
 A deletion is an append too. Its transaction also changes the rows that it concerns (`deleting`).
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -13,8 +13,6 @@ may have to stay (rule 114). It is then not listed. Removal checks the rule agai
 list such a record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 from uuid import UUID

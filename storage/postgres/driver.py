@@ -7,8 +7,6 @@ therefore repeats the settings in each transaction behind any pooler (`begin_sta
 session for its lock, and refuses that mode (`connect`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -4,8 +4,6 @@ A release of asyncpg may remove any of them. The functions here then log one war
 continue with timeouts and polling.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

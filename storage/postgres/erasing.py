@@ -5,8 +5,6 @@ only gives the partition a new log id, in the same transaction. Rows with an old
 small batches, and the next start resumes an interrupted deletion.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

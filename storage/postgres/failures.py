@@ -7,8 +7,6 @@ The outcome is unknown only if the connection breaks while COMMIT is in flight. 
 case; the code that sends COMMIT does (`pool`).
 """
 
-from __future__ import annotations
-
 import importlib
 from types import ModuleType
 

@@ -6,8 +6,6 @@ in progress, holds for `LEASE_S`, or until the pool reaches another server. `all
 that long.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from types import TracebackType
 

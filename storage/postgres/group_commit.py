@@ -12,8 +12,6 @@ A statement for several partitions skips those that are locked, so it cannot dea
 If it meets any other lock, it fails after a brief wait, and each append gets a transaction of its own.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from enum import Enum, auto

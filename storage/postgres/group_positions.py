@@ -1,7 +1,5 @@
 """Reads from a repository's tables how far its consumer groups are, for retention."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 

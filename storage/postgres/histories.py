@@ -14,8 +14,6 @@ other row could conflict with theirs. Its connections are therefore read-only un
 subscription is disabled.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from hashlib import sha256

@@ -4,8 +4,6 @@ A row of `marks` flags each append with `keeps_ids`. When its deduplication wind
 `deleted_parts` get the time `FOR_GOOD`, so no scavenging run examines them again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ times the time budget of an append. A Bloom filter over all ids, streams and tag
 answers "no" with certainty, and has 1% false positives. Only a "maybe" queries the database.
 """
 
-from __future__ import annotations
-
 _PROBES = 6
 _BITS_PER_KEY = 10
 _FILTER_KEYS_MIN = 1 << 16

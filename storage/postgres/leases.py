@@ -8,8 +8,6 @@ A lease only saves work. The work must be correct if two processes do it at once
 continue after its lease has expired. So no commit waits for a disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

@@ -14,8 +14,6 @@ Nobody can tell a dead connection from a late one. These rules make that unneces
 If the server does not accept the probe, the silent connection waits for its timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

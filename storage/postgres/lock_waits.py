@@ -12,8 +12,6 @@ between Parse and Bind, or for a client to take its rows. So a waiting call ends
 attempts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress

@@ -7,8 +7,6 @@ last of them under an exclusive lock, in the transaction that exchanges the tabl
 `log_labels` is replaced in the same way. The statements have `{0}` in place of the table's name.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress

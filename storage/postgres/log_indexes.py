@@ -4,8 +4,6 @@ Every query takes a `bound`, and ignores rows at or above that log index. Those 
 truncation that is still only in memory (`overlay`). `lookups` explains the form of the statements.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from allsource.storage.model.entry import Place

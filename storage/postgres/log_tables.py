@@ -7,8 +7,6 @@ in memory (`overlay`) has removed them.
 The row of a gap has the gap's last index, so the first row at or after an index stands for that index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -13,8 +13,6 @@ planner one choice:
 `tests/storage/postgres/test_postgres_plans.py` counts the pages that each operation reads.
 """
 
-from __future__ import annotations
-
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX
 
 _HIGHEST = "\U0010ffff" * STREAM_ID_BYTES_MAX

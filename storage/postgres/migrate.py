@@ -8,8 +8,6 @@ is migrated in the same transaction (`migration.format1_schema`).
 A process refuses a schema that records a migration that it does not know, so a new one prevents a rollback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ firing of timers, in every process. Creating the trigger waits for the appends i
 The trigger is enabled while the record exists, and a dump has both. A `connection` needs a transaction.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

@@ -15,8 +15,6 @@ row that a stream's or a tag's head comes from.
 This module is pure. `storage` defines which thread may change which layer.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

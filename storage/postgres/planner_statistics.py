@@ -10,8 +10,6 @@ sampled row, and where the statistics target is 0. Those statistics are removed 
 for that one ANALYZE.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from allsource.storage.model.errors import StorageFault

@@ -10,8 +10,6 @@ A call that meets a lock leaves the pool to the others (`lock_waits`), and one w
 silently continues on another within seconds (`liveness`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

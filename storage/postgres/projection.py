@@ -16,8 +16,6 @@ index thus belongs to a dropped log, and is removed and rebuilt. If the new log 
 copy, copying simply continues, because committed entries are the same in every replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

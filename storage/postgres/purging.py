@@ -16,8 +16,6 @@ the views only name the probable cause of a failure.
 VACUUM FULL locks its table, which a node cannot allow for `log`. `log_copy` replaces that table instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -3,8 +3,6 @@
 Every statement takes the arguments from `prepared`. `lookups` explains the form of the conditions.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any, NamedTuple
 

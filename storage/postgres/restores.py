@@ -8,8 +8,6 @@ A session outlasts the restore of a dump. So it notes its tables when it opens, 
 append or read events fail on any others. That failure counts as a lost connection (`failures.is_lost`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any

@@ -6,8 +6,6 @@ process has made it, or if a consumer group may need the events again. A backgro
 The lease also stores how far retention has come, and the next holder continues there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import deque

@@ -7,8 +7,6 @@ sets the number of steps, and a page takes a bounded number of them. Deleted and
 in `event_labels`. `lookups` explains the form of the subqueries.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import cache

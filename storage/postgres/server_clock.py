@@ -4,8 +4,6 @@ The timestamps of a partition never decrease, so one event from a fast clock wou
 Retention by such a clock would delete events early.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from time import monotonic

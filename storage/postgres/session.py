@@ -16,8 +16,6 @@ The session also starts three background tasks, each with its own connection: `p
 the initial load of the `key_filter`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress

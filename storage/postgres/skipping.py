@@ -1,7 +1,5 @@
 """Stores the versions that an import's deletion skips, as if their events had been stored and deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from uuid import UUID

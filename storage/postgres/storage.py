@@ -17,8 +17,6 @@ It gives the guarantees of `storage.interface` although the server is a round tr
 `session` manages the connections, and ensures that only one process uses the schema.
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left
 from collections import deque

@@ -9,8 +9,6 @@ deletions that left errors behind, as retention does. It checks each new error, 
 It also removes the errors of resolved failures (`groups.resolved_errors`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Looks up event ids in the rows of a repository (`storage.model.appends.stored_ids`). It takes no lock."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import groupby
 from operator import itemgetter

@@ -7,8 +7,6 @@ that another writer came first, and the caller must roll back. Table constraints
 `APPEND_AT_END` writes the same rows for a repository's common append, without a prior read.
 """
 
-from __future__ import annotations
-
 import re
 from array import array
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ parameter is therefore passed to asyncpg, applied by `driver`, ignored, or refus
 is refused only if a connection without it would be less secure, or could not write.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A row changes in the transaction of its append, under the partition's lock. The 
 place of the marks with which a log finds its records (`model.timer_state.timer_records`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import Any, NamedTuple

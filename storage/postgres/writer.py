@@ -10,8 +10,6 @@ The checks double as a lease: the server ends the session of a process that has 
 if a proxy keeps its TCP connection open.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress

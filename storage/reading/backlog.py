@@ -5,8 +5,6 @@ billions. So a count has a budget. It is exact as far as that reaches, and estim
 at evenly spaced positions. The deletion states have a budget too, beyond which a stream counts as intact.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from allsource.storage.interface import Storage

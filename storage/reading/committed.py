@@ -5,8 +5,6 @@ that never commits. A read must use the newest committed slice instead. A slice 
 one append added to a stream or tag, and an `EventSequence` looks slices up by version or tag number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from allsource.storage.interface import Storage

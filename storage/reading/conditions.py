@@ -5,8 +5,6 @@ index rows of those labels under the tag, so the events of unrelated writers cos
 labels visits every part of the tag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 

@@ -8,8 +8,6 @@ Scavenging can rewrite the log during a pause. So a step finds its place in the 
 the newest committed deletions. A deletion that commits during a read affects only the rest of the page.
 """
 
-from __future__ import annotations
-
 from copy import copy
 
 from allsource.storage.model.answers import StreamInfo

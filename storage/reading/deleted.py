@@ -4,8 +4,6 @@ The result does not depend on scavenging: a deleted part keeps its head until th
 passed, and the deletion records tell when that is (`committed.was_deleted_by`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

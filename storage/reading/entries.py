@@ -12,8 +12,6 @@ Invariant: only *committed* entries are cached (`offer`, `at`). They never chang
 a change of leader invalidates the cache. Only a forced recovery replaces them, with the whole replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.storage.interface import Storage

@@ -7,8 +7,6 @@ share. The scan compares a part's first id in its head, and searches a chunk's b
 A match does not end a page. The reader may not be allowed to see it, and must not learn its position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from allsource.storage.interface import Storage

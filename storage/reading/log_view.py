@@ -5,8 +5,6 @@ are decided but not yet proposed, because a second append is ordered after the f
 commits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 

@@ -5,8 +5,6 @@ adds what a read needs: a range of numbers and times, the user's scope, and a bo
 page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.storage.interface import Storage

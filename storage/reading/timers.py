@@ -4,8 +4,6 @@ Nothing is loaded at a start or after a failover. The index of marks already sor
 at which they are due, and a `TimerQueue` only remembers how far that order has gone stale.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from operator import attrgetter, itemgetter
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Such a read model is clear once it is rebuilt, or a user has *confirmed* that it
 person's data. A confirmation names the group and the time of the newest erasure that the user knew of.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Finds which deletions a receipt covers, and puts the receipt together (rule 142)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

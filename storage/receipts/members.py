@@ -1,8 +1,6 @@
 """Finds the members of a group that may still start a call with data which they fetched before its erasure
 (rule 155). `client.consuming.erasure_watch` is their side."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import aclosing, suppress

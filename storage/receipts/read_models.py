@@ -1,7 +1,5 @@
 """What a receipt says about each read model, and about each group whose members it waits for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from shlex import quote

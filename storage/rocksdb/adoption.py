@@ -9,8 +9,6 @@ removes the checkpoint marker from FORMAT. Until that rename the directory is st
 next open repeats the steps.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import ExitStack

@@ -5,8 +5,6 @@ this batch has changed. The caller copies the overlay to its caches only after R
 batch, so a rejected write changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 

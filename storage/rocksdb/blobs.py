@@ -4,8 +4,6 @@ A wrong result only costs work: a purge writes the current values of these keys 
 RocksDB has released the file.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Iterable, Iterator

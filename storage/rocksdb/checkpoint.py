@@ -14,8 +14,6 @@ Hard links cannot cross file systems, and RocksDB would copy every file inside t
 for another file system is therefore created beside the database first, and copied from there.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from rocksdict import Checkpoint

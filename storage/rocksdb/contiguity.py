@@ -8,8 +8,6 @@ A log that ends at index n has n keys, and each table records how many keys and 
   log are read, within a fixed budget, and the scrub reads the rest. The same applies to a store with gaps.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

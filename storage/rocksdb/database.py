@@ -13,8 +13,6 @@ rocksdict 0.3.29 has two pitfalls. `keys()` and `items()` stop silently at a cor
 is closed and every handle is released.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -10,8 +10,6 @@ it. Otherwise it is dropped at the next open. No process writes to a database wi
 write into such a copy or dropping the copy, so a copy that has a cursor has missed no write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ threads decide nothing: a record that is missing or unreadable is left to the ev
 again and reports the error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from queue import SimpleQueue

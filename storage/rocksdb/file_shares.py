@@ -5,8 +5,6 @@ where each partition begins. A file in a format that this module does not know r
 checksum is verified, so a corrupt file can raise any exception.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct

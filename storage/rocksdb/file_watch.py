@@ -7,8 +7,6 @@ change counts only if the database still needs the file afterwards.
 Blob files are not watched: a store opens without them, and a node fetches their partitions again.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -9,8 +9,6 @@ From the first marker until the store is closed, FORMAT says that a start must l
 Until its last step, an entry stays in memory and answers lookups itself, so no reader sees a difference.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property

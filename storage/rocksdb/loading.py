@@ -1,8 +1,6 @@
 """Loads a new database with the logs of another one. This is the `Engine` of `migration.format1_directory`,
 which cannot import this package."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

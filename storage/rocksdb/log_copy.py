@@ -4,8 +4,6 @@
 what is known about the log so far (`Copied`). The next attempt therefore reads at most one piece again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import chain

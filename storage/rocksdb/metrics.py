@@ -4,8 +4,6 @@ Only cheap properties are read; none scans a file or a log. Statistics such as h
 because they would slow every read and write.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ Before changing anything, it checks that a used directory still has its database
 every synced write (`database.open_recovered`), and that the two belong together.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from math import ceil

@@ -9,8 +9,6 @@ in every file anyway, or by stream, whose ids vary in length. A seek lands on a 
 the keys show where the stream ends. Whole keys have Bloom filters.
 """
 
-from __future__ import annotations
-
 import resource
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -10,8 +10,6 @@ there are few attempts. A seek holds the GIL, so the indexes are read on the loo
 attempt. The next attempt finds their blocks in the block cache.
 """
 
-from __future__ import annotations
-
 import resource
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence

@@ -8,8 +8,6 @@ All these limits apply to the usable space (`working_space`). Only the small, *e
 end a shortage may use whatever is free: votes, changes of the cluster map, and drops.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager

@@ -20,8 +20,6 @@ A compaction frees none of its input while a checkpoint or a snapshot of the fil
 disk with little space, it runs in slices, and the purge fails before it would leave less than the floor.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -17,8 +17,6 @@ freed nothing (`returned_space`).
 Tombstones and the garbage counts are stored in the database, so the work resumes after a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress

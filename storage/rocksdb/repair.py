@@ -14,8 +14,6 @@ Live data in a corrupt block must be dropped first. Copying raises `Corrupt` wit
 and can continue after `Storage.drop`.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import struct

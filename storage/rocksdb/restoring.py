@@ -13,8 +13,6 @@ The same input always leads to the same logs, and an interrupted restore leaves 
 attempt continues at its end (`log_copy`). Worker processes read large inputs, one partition at a time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -8,8 +8,6 @@ Another program's writes look alike, and some file systems free space late. A ve
 the space appears, and is tested with another round after a pause that grows.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -8,8 +8,6 @@ them: a compaction has removed a file, or a repair has closed a family. Any othe
 warning. A file that cannot be parsed still counts with its whole size, which is divided like the others.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping

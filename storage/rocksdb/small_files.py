@@ -8,8 +8,6 @@ A merge also rewrites the large files in its range. It waits until enough small 
 cost for each run does not depend on the size of the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict

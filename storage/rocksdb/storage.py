@@ -9,8 +9,6 @@ Startup normally scans no log. It finds the end of a log with one reverse seek, 
 through markers in `meta`, and holes by counting keys (`contiguity`).
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress

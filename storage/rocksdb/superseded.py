@@ -8,8 +8,6 @@ before a crash or by another release, the record is in doubt. It then has the em
 whole family.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from threading import Lock

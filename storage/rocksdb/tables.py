@@ -1,7 +1,5 @@
 """Lists the table files of a column family."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -16,8 +16,6 @@ Both kinds of file consist of 32 KiB blocks that hold fragments of records. Chec
 The formats are those of RocksDB 9.8.4, which the pinned version of rocksdict contains.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct

@@ -4,8 +4,6 @@ A compaction writes its output before it deletes its input, so it *borrows* spac
 what is free, plus what is borrowed now, minus the working space. A running compaction does not change it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Counts the bytes that each partition writes, for `sizes`. Every write runs this, so it is compiled."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Sequence
 from typing import Final

@@ -9,8 +9,6 @@ generator between the loop and the subscription hides that release, so only that
 body. Explicit `next` calls, and a `filter` object in a variable, hide it until the `with` block ends.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import AsyncGenerator, Coroutine, Generator, Sequence

@@ -6,8 +6,6 @@ one of the same stream. Positions from `first` on have therefore lost wanted eve
 `first` on says that a wanted stream has lost some. Imports and restores write such records too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 

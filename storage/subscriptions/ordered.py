@@ -5,8 +5,6 @@
 caller waits for events, apart from the pages that are in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

@@ -6,8 +6,6 @@ A repository's reads skip deleted events. The feed learns a source's newest numb
 number up to that one that the read omits belongs to a deleted event.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

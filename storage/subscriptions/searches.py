@@ -4,8 +4,6 @@ Clients, repositories and the HTTP API supply a function that fetches one page. 
 ends the search, so a result never lacks the events of an unavailable partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array

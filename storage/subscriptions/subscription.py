@@ -17,8 +17,6 @@ Backpressure: sources stop fetching while more than `HELD_BYTES_MAX` is buffered
 page in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

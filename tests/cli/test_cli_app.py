@@ -1,7 +1,5 @@
 """The command line's entry point: every failure is one line and an exit status, never a traceback."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import json

@@ -1,7 +1,5 @@
 """Durations, and the files of tokens, users and certificates, as people type and save them."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """The benchmark's measurement and reporting, without a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The drill's checker, given correct histories and each kind of incorrect history."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """How commands find the config file when the command line names none."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

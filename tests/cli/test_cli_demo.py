@@ -1,7 +1,5 @@
 """The demo of `launch`: its sample data, and its behaviour against a node."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from random import Random

@@ -1,7 +1,5 @@
 """The conventions of `cli/options.py`, checked for every command, so that a new one must follow them."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

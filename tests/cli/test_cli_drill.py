@@ -1,7 +1,5 @@
 """The drill's writers against correct and faulty in-memory stores, and the drill's report."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """When `drill fill-disks` fails. integration/test_drill_fill_disks.py has a run that passes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

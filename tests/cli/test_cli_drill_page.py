@@ -1,7 +1,5 @@
 """The HTML report of a drill: its timeline, its page and its file."""
 
-from __future__ import annotations
-
 import colorsys
 import os
 import re

@@ -1,7 +1,5 @@
 """What `drill lose-nodes` refuses, and what it counts as repaired and as balanced."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Who stores the timer barrier of an erasure, and who does not see it."""
 
-from __future__ import annotations
-
 import json
 from urllib.request import Request, urlopen
 

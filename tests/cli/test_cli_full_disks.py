@@ -1,7 +1,5 @@
 """Commands whose destination is full, or is the disk of a node."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

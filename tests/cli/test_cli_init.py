@@ -1,7 +1,5 @@
 """`allsource init`: the files that it writes and the steps that it prints."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """The supervisor of `allsource launch`, with small scripts as children, and its displays."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

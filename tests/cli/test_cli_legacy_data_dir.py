@@ -1,7 +1,5 @@
 """Data under the current directory, which is the legacy location of a relative `data_dir`."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commands with a config file that has listen settings, and `node` without `--id`."""
 
-from __future__ import annotations
-
 import os
 import socket
 

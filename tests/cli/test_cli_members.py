@@ -1,7 +1,5 @@
 """`allsource cluster` commands and their output, against a fake API whose cluster progresses on its own."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Which store a command selects while `ALLSOURCE_NODE` is set."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

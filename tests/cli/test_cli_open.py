@@ -1,7 +1,5 @@
 """An unprotected cluster that others can reach is rejected, and the suggested commands secure it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Formatting of numbers, tables and events, as text and as JSON."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

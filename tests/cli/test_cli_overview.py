@@ -1,7 +1,5 @@
 """The live table of a cluster: its content at several widths, and how it is rendered."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Child processes are started, killed, paused, measured and stopped. None outlives its parent."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """`verify` and `restore` need no write access to what they read, and change nothing in it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The scratch copy of a cluster that one command uses: its content and its cleanup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands with a config file that has two secrets, and nodes that refuse them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from dataclasses import replace

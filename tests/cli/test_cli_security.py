@@ -1,7 +1,5 @@
 """What the commands say and do while a cluster moves to TLS and users."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

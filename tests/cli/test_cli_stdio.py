@@ -1,7 +1,5 @@
 """Commands whose caller has closed their standard input, output or error."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

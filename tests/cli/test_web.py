@@ -1,7 +1,5 @@
 """The command line's HTTP client."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

@@ -5,8 +5,6 @@ A test can make a node reject, drop or delay requests (`service.meet`), crash (`
 and read nothing (`freeze`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """An invalid argument fails its own call immediately with a clear error, and affects no other call."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The blocking client returns the same results, from synchronous code and from many threads."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

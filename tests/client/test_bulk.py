@@ -1,7 +1,5 @@
 """Batches through every append, and from scanned pages."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

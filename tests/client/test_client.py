@@ -1,7 +1,5 @@
 """The client without failures: append, read, paginate, scan, and route directly to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

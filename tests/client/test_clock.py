@@ -1,7 +1,5 @@
 """Clients and HTTP callers carry the highest timestamp that they have seen to their next append."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """How the dialler, which keeps connections open, releases them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

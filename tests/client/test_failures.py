@@ -1,7 +1,5 @@
 """What the client does, and reports to its caller, when nodes reject calls, move, stop or crash."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

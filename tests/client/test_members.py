@@ -1,7 +1,5 @@
 """A client finds the nodes that join the cluster while it is connected."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When the client refreshes the cluster map, and which nodes it considers silent. Uses no network."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """While a partition is unavailable, every kind of ordered reader waits and says for which."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Client logic that needs no network: the in-flight limit, the cluster map and error classification."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The client against real nodes, with its requests counted at the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """Stream listings, stream statistics, and reads by prefix, type and time, through the client."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Subscriptions on real nodes deliver every event once and in order, even when nodes fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator

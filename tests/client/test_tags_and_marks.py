@@ -1,7 +1,5 @@
 """Tags and marks through the client: requests, responses, and how a rejection ends a call."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """CAs and certificates for tests, in the files that a node uses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

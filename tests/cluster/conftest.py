@@ -1,7 +1,5 @@
 """The transport tests run on both event loops: uvloop, which nodes use, and asyncio's default."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 

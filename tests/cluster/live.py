@@ -1,7 +1,5 @@
 """Real servers and links on loopback, and a handler that records its calls."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -1,7 +1,5 @@
 """A consistency token is untrusted input: it parses as an append returned it, or is rejected."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.protocol.requests import make_token, parse_token

@@ -1,7 +1,5 @@
 """Fixtures that write a config file, load it, and return its errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from textwrap import dedent

@@ -1,7 +1,5 @@
 """Config and secret files as editors save them and as people type them."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

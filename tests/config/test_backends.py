@@ -1,7 +1,5 @@
 """Code checks a backend's traits, and never compares its name."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

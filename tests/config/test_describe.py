@@ -1,7 +1,5 @@
 """The effective settings, as text."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.config.fields import describe

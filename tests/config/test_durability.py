@@ -1,7 +1,5 @@
 """The durability of an acknowledged append, as a cluster's `status` reports it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The example config files load unchanged, can run side by side, and match their descriptions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Detection of config files whose permissions expose secrets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Listen addresses, the safety checks that follow them, and the node that belongs to a host name."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.config.fields import describe

@@ -1,7 +1,5 @@
 """Loading settings from a config file, and every way in which the file can be invalid."""
 
-from __future__ import annotations
-
 import hmac
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`processes` on an entry: its nodes, their collisions, and their shares of the machine."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

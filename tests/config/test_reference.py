@@ -1,7 +1,5 @@
 """The configuration reference matches the code: each key, its default, and its allowed values."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The limits of control groups, in trees that imitate those of systemd and of container runtimes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

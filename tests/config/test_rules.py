@@ -1,7 +1,5 @@
 """Constraints between several settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.config.listening import exposure_of

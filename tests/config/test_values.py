@@ -1,7 +1,5 @@
 """The accepted and rejected notations of config values."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands with `--node postgresql://...`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

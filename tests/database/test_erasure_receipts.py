@@ -1,7 +1,5 @@
 """The receipt of an erasure in a database. tests/lifecycle/test_erasure.py searches its files."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A client's readers through two failovers of its database: one that loses nothing, and one that does."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """`scripts/lifecycle`: run many seeds of the lifecycle test, or replay one."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """The applications of a lifecycle run: consumer groups and subscribers. A restore does not touch them."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Callable

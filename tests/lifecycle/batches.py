@@ -1,7 +1,5 @@
 """Independent appends in one HTTP request, in a lifecycle run."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """One cluster of a lifecycle run: its config file, its members and its files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

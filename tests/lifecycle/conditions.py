@@ -3,8 +3,6 @@
 A seat is taken while any of its events is neither deleted nor erased, whatever has happened to the cluster.
 """
 
-from __future__ import annotations
-
 from allsource.client import (
     Condition,
     ConditionFailed,

@@ -1,7 +1,5 @@
 """The backend `database`: a run begins on one PostgreSQL database, and a step moves it to a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The labels that the lifecycle test's appends have, and what must hold for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path

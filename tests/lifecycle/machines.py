@@ -5,8 +5,6 @@ product's timers, and only `Processes` kills with SIGKILL. As a program, this mo
 clocks: `python -m tests.lifecycle.machines CLOCKS NODE ARGUMENTS...`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import mmap

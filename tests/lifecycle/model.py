@@ -1,7 +1,5 @@
 """What a cluster must hold, from what it has acknowledged. Pure. A restore returns to an earlier copy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

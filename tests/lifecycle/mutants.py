@@ -1,7 +1,5 @@
 """Mutants: the product with one promise broken on purpose, to show that the lifecycle test detects it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple

@@ -1,8 +1,6 @@
 """The step that compares the namespaces' sizes with their events and timers. Sizes lag by about a second,
 so the oracle does not wait for them after every step."""
 
-from __future__ import annotations
-
 from tests.lifecycle.cluster import NAMESPACES
 from tests.lifecycle.steps import needs_nodes, step
 from tests.lifecycle.world import World, expect

@@ -4,8 +4,6 @@ A clause raises `Violation` for what must never happen, and `NotYet` for work th
 clauses are repeated until all of them hold at once, so each step begins with nothing in progress.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The run's client reads every stream after each step. So whatever it appends in a
 events of earlier steps. The step `react` adds causes within a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 

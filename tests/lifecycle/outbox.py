@@ -1,7 +1,5 @@
 """An application's outbox in a lifecycle run. It outlives the clusters, as its database would."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from typing import Any

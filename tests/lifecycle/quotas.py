@@ -1,7 +1,5 @@
 """A user with a quota in a lifecycle run. The model knows what the user has stored only within bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Steps with a read model that has the default settings, which the long-lived groups do not."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -1,8 +1,6 @@
 """The steps in which the cluster moves replicas by itself: from a lost node, to an empty disk, and from a
 tight machine."""
 
-from __future__ import annotations
-
 import asyncio
 from shutil import disk_usage
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Draws the steps of a seed, and runs them with the oracle after each."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """An hourly schedule in a lifecycle run. Its events join the model, so all other steps apply to them."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 from unittest.mock import patch

@@ -1,8 +1,6 @@
 """A group whose handler sets and cancels timers without events. It begins at its first command each time,
 so it repeats all earlier changes, also after a restore or an import. None may take effect again."""
 
-from __future__ import annotations
-
 import asyncio
 from uuid import uuid5
 

@@ -1,7 +1,5 @@
 """The steps that take and remove snapshots. The oracle loads the states after every step (`snapshots`)."""
 
-from __future__ import annotations
-
 from tests.lifecycle import oracle, timers
 from tests.lifecycle.model import Stream
 from tests.lifecycle.snapshots import CLASSES, check_load, prefix_of

@@ -4,8 +4,6 @@ A snapshot is an event, which readers get, policies delete and exports copy. So 
 any other. A state is a hash of its events, so it differs if any of them does, and a file search finds it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A step acts through the client or a command, checks what that reports, and updat
 its weight and the values of its arguments. A step that does not apply calls `only_if` before it acts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The errors that groups store: each quotes its event, and goes when that event is erased or deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path

@@ -1,8 +1,6 @@
 """A marker passes through every feature that can copy it. After an erasure and the steps of its receipt, it
 is in no file and no table."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

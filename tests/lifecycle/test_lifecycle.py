@@ -1,7 +1,5 @@
 """A short run of the lifecycle test on each backend. `scripts/lifecycle` runs more seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lifecycle.run import parse, run

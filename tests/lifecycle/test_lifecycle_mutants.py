@@ -1,7 +1,5 @@
 """The lifecycle test must fail for every mutant, and hold for the same steps without it."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """Timers in a lifecycle run. A stream has at most one, which is due after an hour or two have passed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The step that follows the manual's recipe after a wrong `delete --prefix`."""
 
-from __future__ import annotations
-
 import shutil
 
 from allsource.storage.model.times import rfc3339

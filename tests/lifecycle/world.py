@@ -1,7 +1,5 @@
 """The state of one lifecycle run, which the steps change and the oracle judges."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

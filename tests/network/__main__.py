@@ -7,8 +7,6 @@ leader again. Then the drill's checker reads everything back from every replica 
 writers' results.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

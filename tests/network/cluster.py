@@ -1,7 +1,5 @@
 """A cluster on a `Lan`. Each process runs in the network namespace of its node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

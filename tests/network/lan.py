@@ -8,8 +8,6 @@ A cut drops packets silently, with no reset and no "unreachable" error. Each nod
 table entries for its peers, and a cut from a to b points a's entry for b at an unused MAC address.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

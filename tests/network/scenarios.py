@@ -4,8 +4,6 @@ Each scenario lists the links that are cut between nodes; the client can always 
 `writable`: whether every partition keeps a connected majority, so that writes continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Append requests for node tests, as the HTTP and native APIs build them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest

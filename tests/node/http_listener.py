@@ -1,7 +1,5 @@
 """An in-process HTTP listener on real sockets, for tests that send what no client library would."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Cluster maps for tests."""
 
-from __future__ import annotations
-
 from allsource.cluster.membership.cluster_map import CONTROL_VOTERS_MAX, ClusterMap, Member
 from allsource.cluster.membership.placement import replica_sets
 

@@ -5,8 +5,6 @@ killed (it stops silently, and its peers see EOF and then refused connections) a
 that it left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A limit applies when an event enters, and never afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import replace

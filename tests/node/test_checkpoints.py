@@ -1,7 +1,5 @@
 """`/v1/checkpoints`: what a node copies, which requests it rejects, and how it responds."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

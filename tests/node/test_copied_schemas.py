@@ -1,7 +1,5 @@
 """A node on PostgreSQL notices that its schema is a copy (rule 132)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace

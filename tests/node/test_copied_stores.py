@@ -1,7 +1,5 @@
 """A store that is put back from a copy rejects the positions that it lacks, and one that was moved none."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Consistent cuts, with nodes in this process: the hold, the search, and the restore."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

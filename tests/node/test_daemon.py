@@ -1,7 +1,5 @@
 """Real nodes on loopback: startup, bootstrap, serving both APIs, and every reason to refuse to start."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

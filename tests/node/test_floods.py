@@ -4,8 +4,6 @@ The tests measure the CPU time of one loop iteration, which does not depend on o
 The flood comes from a thread with blocking sockets, whose CPU time is not counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """A node whose disk is nearly full transfers its leaderships and keeps replicating (RULES.md rule 24)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from functools import partial

@@ -1,7 +1,5 @@
 """Whole nodes on disks that are full: they drop what has moved, and the cluster map still changes."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from functools import partial

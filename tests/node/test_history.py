@@ -1,7 +1,5 @@
 """Saved positions across a restore, a forced recovery and a new founding: valid up to the fork only."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Events that the limits allow but that are larger than a connection's usual send buffer."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Nodes that listen on one address and are reached on another, and names that change."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Requests that store metadata sync it in a thread, so that a slow disk does not stop the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

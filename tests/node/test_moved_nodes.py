@@ -1,7 +1,5 @@
 """Nodes whose addresses changed while they were stopped reconnect, and advertise working addresses."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

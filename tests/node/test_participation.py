@@ -1,7 +1,5 @@
 """A node's participation is a single state: until it is a member, it rejects requests with the reason."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

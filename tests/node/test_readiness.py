@@ -1,7 +1,5 @@
 """When a new node becomes ready (guarantees: "Changes of the membership", 5), and a leaving one unready."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from contextlib import contextmanager

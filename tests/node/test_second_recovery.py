@@ -1,7 +1,5 @@
 """A forced recovery beside running nodes: refused, unless it takes back an earlier recovery."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 

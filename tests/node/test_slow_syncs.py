@@ -3,8 +3,6 @@
 The nodes run in a child process, because a preloaded library delays and counts the syncs of n1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Node status: readiness, current and target replicas, and the lag of new replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from types import SimpleNamespace

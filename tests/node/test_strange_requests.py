@@ -5,8 +5,6 @@ A node may forward any request that it accepts, so the next node must be able to
 round-trip.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

@@ -1,7 +1,5 @@
 """After a failed fsync, a node does not serve again until an operator has removed its marker."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A node's sync thread acquires the GIL promptly, however short the loop iterations are."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Users for tests: their grants, their tokens, and the users file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path

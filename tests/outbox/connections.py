@@ -1,7 +1,5 @@
 """Every kind of connection that the outbox takes, each opened with its real library."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing

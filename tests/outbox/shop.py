@@ -1,7 +1,5 @@
 """An application's database with an outbox, for the tests of the outbox."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

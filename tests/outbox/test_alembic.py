@@ -1,7 +1,5 @@
 """Alembic's autogenerate leaves allsource's tables alone, and can create them."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

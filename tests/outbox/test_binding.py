@@ -1,7 +1,5 @@
 """An outbox sends its rows only to the store of its first relay."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 

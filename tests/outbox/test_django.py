@@ -1,7 +1,5 @@
 """The app `allsource.django`. Django's state is global, so each test runs a project in another process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

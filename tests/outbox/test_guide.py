@@ -1,7 +1,5 @@
 """The code of docs/guides/outbox.md runs."""
 
-from __future__ import annotations
-
 import ast
 import shlex
 from typing import Any

@@ -1,7 +1,5 @@
 """A rejected row holds back its stream alone, until it is retried or discarded."""
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The relay as a command, and in a worker."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The relay stores each row once and in order, whatever fails."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """`wait_for` with the append of an outbox."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """An append joins the transaction of each kind of connection."""
 
-from __future__ import annotations
-
 import inspect
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,8 +1,6 @@
 """Selects the library's own tests that run only with `scripts/test --all`, and the warnings they may
 emit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Builds stored events for tests, with any supported version of the library."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from eventsourcing.persistence import StoredEvent, Tracking

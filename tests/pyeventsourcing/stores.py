@@ -1,7 +1,5 @@
 """Mixins that provide an event store to the library's test classes, which cannot use pytest fixtures."""
 
-from __future__ import annotations
-
 import gc
 import os
 from tempfile import TemporaryDirectory

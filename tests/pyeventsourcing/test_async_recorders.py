@@ -3,8 +3,6 @@
 In the library's tests, each call is awaited in a different event loop from the repository's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence

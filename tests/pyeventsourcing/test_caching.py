@@ -1,7 +1,5 @@
 """The library's aggregate cache, when an aggregate's events are removed."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

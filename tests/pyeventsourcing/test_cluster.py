@@ -1,7 +1,5 @@
 """An application on a cluster that responds late or not at all."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

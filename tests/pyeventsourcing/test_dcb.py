@@ -1,7 +1,5 @@
 """Dynamic consistency boundaries: the library's own tests of a recorder, unmodified, and what they omit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The factory's settings, and the errors for invalid ones."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Retention waits for an application's followers, and a follower stops where it has lost events."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """The library's own test classes for factories, applications and projections, unmodified."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 from unittest.mock import patch

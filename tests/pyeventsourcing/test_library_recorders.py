@@ -1,7 +1,5 @@
 """The library's own test classes for recorders, unmodified."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

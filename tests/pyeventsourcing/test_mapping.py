@@ -1,7 +1,5 @@
 """How the library's events appear to other readers, and how the library reads them back."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

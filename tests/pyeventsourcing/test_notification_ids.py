@@ -1,7 +1,5 @@
 """Notification ids across restores: a lost tracking id is rejected, and every other one continues."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The programs in `docs/guides/eventsourcing-library.md` run, and its limits match the store's."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

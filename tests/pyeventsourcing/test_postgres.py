@@ -1,7 +1,5 @@
 """The library's recorders on a PostgreSQL database that other processes may share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Aggregates and notification logs whose events are deleted or erased."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

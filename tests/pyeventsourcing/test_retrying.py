@@ -1,7 +1,5 @@
 """Retries of an append whose outcome is unknown."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Originator versions mapped onto streams: they are unique, ordered where required, and found by reads."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """All leases in a process share one open repository, in whatever order they are opened and closed."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Iterating over an application's sequence, and how the iteration ends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice

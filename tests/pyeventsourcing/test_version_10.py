@@ -1,7 +1,5 @@
 """Reruns the tests that use the library with version 10, which `scripts/test` installs separately."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

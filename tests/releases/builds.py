@@ -9,8 +9,6 @@ A build is extracted once, into pytest's cache directory. Its `allsource` is a r
 `PYTHONPATH`, so it takes precedence over the editable install, also in the processes that it starts.
 """
 
-from __future__ import annotations
-
 import functools
 import subprocess
 import sys

@@ -45,8 +45,6 @@ Since release 0.2, `archives/copies/COMMIT.tar.xz` holds the exports and backups
     node-commands.jsonl, node-commands/  since 0.6: an export and a backup of the store of that name
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

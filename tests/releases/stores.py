@@ -1,7 +1,5 @@
 """The stores that released commits wrote (`make_stores`), and what must be found in them."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,8 +1,6 @@
 """The backups and exports of releases come back whole, and their nodes still know of their backups.
 Releases before 0.3 had only checkpoints (`test_stores`), and 0.1 had no export."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

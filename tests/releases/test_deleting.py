@@ -1,7 +1,5 @@
 """Stores of the released commits can be deleted from. A store's format rises only with what it holds."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import timedelta

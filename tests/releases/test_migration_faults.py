@@ -1,7 +1,5 @@
 """The migration of a data directory survives a crash or a full disk at every step, and reports damage."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -4,8 +4,6 @@ A branch for an old release shows in one of three ways: its text names the relea
 `UpgradeRequired` to try something else, or it compares versions.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 

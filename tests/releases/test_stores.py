@@ -1,7 +1,5 @@
 """Every store that a released commit wrote opens with all its contents."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The blocking repository API: the same calls and results, from synchronous code and from many threads."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 from collections.abc import Coroutine, Iterator

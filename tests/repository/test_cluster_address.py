@@ -1,7 +1,5 @@
 """`allsource://...` addresses: valid forms, errors, and redaction of the secret."""
 
-from __future__ import annotations
-
 import traceback
 
 import pytest

@@ -1,7 +1,5 @@
 """A repository on three nodes, one of which is stopped during writes and reads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Runs the repository contract against a real node, as it is run against embedded stores. The client and
 the blocking forms pass the part that applies to them."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Iterator

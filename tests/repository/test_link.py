@@ -1,7 +1,5 @@
 """A repository's paginated reads, against nodes that may return any response."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

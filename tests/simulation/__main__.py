@@ -1,7 +1,5 @@
 """`scripts/simulate`: run many schedules, or one with its full trace."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -6,8 +6,6 @@ leader that commits. Elections take time, so the gap is bounded, not zero. The l
 recorded. Each sample also checks the memory use of each node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import combinations
 

@@ -5,8 +5,6 @@ for a responsive node are simplified. Every append is recorded as sent, so that 
 They do not check the result that the caller received.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from itertools import count

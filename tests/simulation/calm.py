@@ -1,7 +1,5 @@
 """A simulated cluster for tests with explicit schedules."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ committed event. The subscriber's process is killed now and then, and its succes
 Requests take random times to arrive, so that the reads of one round see the partitions at different times.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The checkers are numbered as in RULES.md. Each is a pure function from the evide
 so that hand-made bad histories can show that it can fail.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from itertools import zip_longest

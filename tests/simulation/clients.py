@@ -5,8 +5,6 @@ outcome of the whole operation follows the contract: a rejection after an unknow
 if the expected version of the older attempt can no longer match.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

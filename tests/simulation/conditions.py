@@ -3,8 +3,6 @@
 They write at the same instants, so that a loop iteration of the leader decides several of their appends.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

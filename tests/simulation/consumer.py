@@ -1,7 +1,5 @@
 """Simulated clients move marks like fenced consumers, some of them with a stale generation."""
 
-from __future__ import annotations
-
 from allsource.storage.model.entry import Mark
 from tests.simulation.world import World
 

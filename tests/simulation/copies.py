@@ -4,8 +4,6 @@ This model of `node.copying` allows more than a node does: any peer sends, howev
 peer's unsynced writes are copied too, and it may lose them afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 from unittest import mock

@@ -1,7 +1,5 @@
 """Mutants of deletion, scavenging and the replication of gaps (see `mutants`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

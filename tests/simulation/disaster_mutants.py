@@ -1,7 +1,5 @@
 """Mutants of cluster restore and forced recovery, for the theme `disasters`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from unittest import mock

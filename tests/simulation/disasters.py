@@ -6,8 +6,6 @@ computed by the commands' own functions (`membership.recovery`, `model.recovery.
 chosen as the manual tells an operator to choose them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING

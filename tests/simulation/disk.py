@@ -6,8 +6,6 @@ equivalent to a lost write). The code is independent of `allsource.storage`, so 
 both.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from random import Random

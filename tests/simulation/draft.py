@@ -6,8 +6,6 @@ This is an independent, brute-force implementation of `storage.model.appends.dec
 `node.requests`.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from allsource.storage.model.entry import Append, Entry, Mark, NewAppend, Part, Place, chunk_heads

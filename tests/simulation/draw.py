@@ -1,7 +1,5 @@
 """Derives a plan from a seed: a random fault mix (`mixture`), shaped by a theme (`themes`)."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulation.mixture import draw_mixed

@@ -7,8 +7,6 @@ map names the other's directory, so a replaced directory still reaches the peers
 Every replacement is checked against the true state of the disks and logs, which no node knows.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The input of the checkers: a history, the resulting logs, and shared lookup tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple

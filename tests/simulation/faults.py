@@ -4,8 +4,6 @@ A fault starts at its scheduled time. It is undone when its duration ends or whe
 whichever comes first. Faults overlap freely, so "pause A, kill B, resume A" needs no kind of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import permutations, product
 

@@ -5,8 +5,6 @@ change of the map. After phase one, a few episodes check what the decisions achi
 with a margin for the errors of the reported ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import zip_longest
 from typing import TYPE_CHECKING

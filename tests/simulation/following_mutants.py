@@ -1,7 +1,5 @@
 """Mutants of the code that serves subscribers (see `mutants`)."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Mutants of the members of a consumer group (see `mutants`)."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from allsource.client.consuming.parking import Parking

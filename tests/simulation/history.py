@@ -1,7 +1,5 @@
 """The clients' operations and results, with real-time intervals. The checkers verify this history."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

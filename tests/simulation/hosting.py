@@ -5,8 +5,6 @@ between the steps, so a new replica is sometimes created a while after its map w
 come first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

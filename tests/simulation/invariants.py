@@ -4,8 +4,6 @@ The checks see more than any node can: all disks, what is durable on each, and e
 Each check is small and incremental, because it runs for every message.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

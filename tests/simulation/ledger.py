@@ -4,8 +4,6 @@ It interprets the commands itself and only compares the states that the leader r
 independent of `storage.model.deletion.deletions` and `storage.model.cleanup.scavenge`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ Every decision is checked, also those that the faults of phase one cause. After 
 each take nodes away in one manner. They bound the time of the repair, and that of the return.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -4,8 +4,6 @@ An acknowledged move is in the log. A rejected move would not have advanced the 
 was acknowledged, or read, before it began. Each move in a history belongs to exactly one append.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import NamedTuple
 

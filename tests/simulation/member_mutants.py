@@ -1,8 +1,6 @@
 """Mutants of membership changes, for the themes `exchanges` and `machines`. They lose committed entries,
 stall groups, or gather a quorum in one place."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from unittest import mock

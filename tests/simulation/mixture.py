@@ -4,8 +4,6 @@ This is swarm testing, as in TigerBeetle's VOPR: a schedule that crashes nodes a
 link finds different bugs than one that does a little of everything.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from allsource.cluster.consensus.multiraft import ConsensusConfig

@@ -5,8 +5,6 @@ have. The simulation must catch every one within a bounded number of seeds (`tes
 `scripts/simulate --mutant NAME` runs one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace

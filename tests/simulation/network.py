@@ -11,8 +11,6 @@ Connection events follow from what happens to the processes: a crash causes an E
 reconnects, a restart causes a completed handshake, and a pause or a cut causes silence.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol

@@ -7,8 +7,6 @@ the plan selects the real node code, that file processes each Ready instead (`sh
 down, and its clock can jump forward.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -7,8 +7,6 @@ the results. Only a few parts are simulated: the loop iteration (in `SimNode`), 
 and the links to the peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The part of `Storage` that the real node code and scavenging need, on the simulated disk."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Mutants of the request code in `node/` (see `mutants`)."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock

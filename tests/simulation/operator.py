@@ -7,8 +7,6 @@ must cope with nodes that use any mix of map versions. The operator never destro
 tolerate: it does not wipe a disk if that would leave a partition without a majority.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 

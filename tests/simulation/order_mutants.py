@@ -1,7 +1,5 @@
 """Mutants of the hybrid logical clock and of the ordered merge (see `mutants`)."""
 
-from __future__ import annotations
-
 from operator import ge
 from unittest.mock import patch
 

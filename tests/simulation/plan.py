@@ -4,8 +4,6 @@ A plan is plain data, so that a failing one can be reduced piece by piece and ru
 `draw` derives a plan from a seed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import count, pairwise

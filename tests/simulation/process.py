@@ -4,8 +4,6 @@ It lets the real client code run unchanged in a simulation, with its tasks, time
 callback is an event of the world. A paused process runs its pending callbacks in order when it is resumed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import events
 from collections.abc import Callable, Coroutine

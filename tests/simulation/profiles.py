@@ -4,8 +4,6 @@
 syncs. CPU time and bandwidth cost nothing here, and each request starts at its partition's leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import count

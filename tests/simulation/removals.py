@@ -4,8 +4,6 @@ An operation may see any state of a stream from the newest one that was known wh
 that was requested before it ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from allsource.storage.model.deletion.deletions import Deletion

@@ -4,8 +4,6 @@ A seed determines a schedule. A failing schedule prints what is needed to reprod
 commit, and the command that replays it.
 """
 
-from __future__ import annotations
-
 import subprocess
 import traceback
 from collections import Counter

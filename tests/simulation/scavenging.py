@@ -1,7 +1,5 @@
 """Runs the real `Scavenge` on each simulated replica, at the node's own pace and between its other work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import TYPE_CHECKING

@@ -8,8 +8,6 @@ index) and its number in the entry, until the entry is committed or leadership i
 waits for a read barrier, so that a deposed leader never returns one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Mutants of the model of request handling, `service` (see `mutants`)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from allsource.cluster.consensus.messages import RoleChange

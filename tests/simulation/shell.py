@@ -6,8 +6,6 @@ code. If a fault makes that code raise, the driver must stop before the error is
 must send nothing more (rules 31 and 32).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 from unittest import mock

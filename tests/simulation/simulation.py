@@ -7,8 +7,6 @@ nodes stay unavailable (crashed, cut off, or as the faults left them) and return
 cluster must recover fully, and the logs are checked.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Mutants of the relief, the rule of what fits and the assignment's limits, for the theme `filling`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace

@@ -4,8 +4,6 @@ A decision cannot know more than the heartbeats say, so rules 3 and 5 are checke
 was made from, with arithmetic of their own. The true sizes show whether a move was needed.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from typing import NamedTuple

@@ -2,8 +2,6 @@
 unless it was deleted and they were told so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import zip_longest
 

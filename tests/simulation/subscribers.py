@@ -9,8 +9,6 @@ moves on when its node rejects the read, dies or goes silent. It has its own ran
 draws depend on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import TYPE_CHECKING

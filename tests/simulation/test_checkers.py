@@ -1,7 +1,5 @@
 """Each checker accepts a correct history, and rejects that history with one error introduced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The simulated disk loses only unsynced writes, and its indexes match its log."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Every kind of fault occurs in some schedule. A kind that is never drawn finds no bugs."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 In each situation, some leader must commit soon, and leadership must then be stable.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from random import Random

@@ -4,8 +4,6 @@ Each mutant gets a bounded number of consecutive seeds, in the theme that target
 --mutant NAME` shows how many of them detect it. The rules are those of RULES.md.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.draw import THEMES

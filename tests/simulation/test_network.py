@@ -1,7 +1,5 @@
 """The simulated network behaves as its plan specifies, and reports only what real nodes could observe."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.network import BEAT, DATA, Network, ServiceMessage

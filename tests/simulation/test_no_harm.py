@@ -4,8 +4,6 @@ A schedule of the theme `filling` runs twice. Both runs are the same up to the l
 machine stays down, and most disks have little room. Only one of the runs then applies decisions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple

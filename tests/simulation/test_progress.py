@@ -4,8 +4,6 @@ A write on a busy disk takes up to two syncs: its own, and one that is in progre
 or a change of voters only when it sends heartbeats, so those bounds count heartbeat intervals too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager

@@ -4,8 +4,6 @@ Each schedule passes, and fails with the mutant that restores the bug. The relev
 written out instead of drawn from a seed, because a seed's plan changes with every new kind of fault.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The checkers accept a correct history with a deletion, and reject it with one error introduced."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.storage.model.appends.append import deletion_request

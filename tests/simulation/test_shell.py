@@ -1,7 +1,5 @@
 """The simulated process around the real driver reports to the invariants whatever peers may know of it."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import cast
 

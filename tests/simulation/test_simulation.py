@@ -3,8 +3,6 @@
 The seeds are fixed, so that a failure is reproducible. `scripts/simulate` runs thousands of others.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The rule of `/health/stoppable`: whenever it says yes, the node stops, and all partitions commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from random import Random
 

@@ -4,8 +4,6 @@ targets.
 Each theme exists because it catches mutants that other schedules miss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

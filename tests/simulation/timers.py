@@ -4,8 +4,6 @@ Each writer answers its timeout at about the time at which that fires. The nodes
 different amounts. The true time stands for the cluster's clock, by which timers fire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -6,8 +6,6 @@ admits. The model misleads the decisions as a real store does: replicas differ i
 off by up to a fifth, a copy takes extra space for a while, and a dropped replica is freed late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -7,8 +7,6 @@ handles them. At the end all events are repaired, and every committed event must
 The members have their own random generator, so no other draws depend on them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -5,8 +5,6 @@ A schedule can be replayed only if its seed alone decides what happens next. So 
 iterates over a set or reads the real clock.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from random import Random

@@ -6,8 +6,6 @@ no acknowledged event is missing, no election happens, memory and file descripto
 their earlier levels, and the logs grow by less than 1 MB. The slowest response to a probe is also reported.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

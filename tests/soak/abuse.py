@@ -5,8 +5,6 @@ cluster. Each kind has limits on its connections, bytes and rounds per second, a
 cluster rejects it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gzip

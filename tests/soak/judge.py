@@ -1,7 +1,5 @@
 """Decides whether a soak test passed: takes measurements and returns violations."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

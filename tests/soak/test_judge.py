@@ -1,7 +1,5 @@
 """The soak test's checks detect each failure that they are meant to detect."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

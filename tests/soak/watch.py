@@ -1,7 +1,5 @@
 """Monitors a node during the abuse: memory, file descriptors, log size, terms and response time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The well-behaved application that runs during the abuse: a few writers that wait for each response."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from itertools import count

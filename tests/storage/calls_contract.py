@@ -4,8 +4,6 @@ them offer take the same arguments, with the same meaning.
 Each test has a tag and a prefix of its own, so the tests can share a store.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

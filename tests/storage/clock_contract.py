@@ -1,7 +1,5 @@
 """The part of the repository contract that dates effects later than their causes."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from itertools import pairwise
 

@@ -10,8 +10,6 @@ prints the outcome of each attempt. It uses the machine's clock, so that attempt
 can be ordered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import sys

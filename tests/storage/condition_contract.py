@@ -1,7 +1,5 @@
 """The part of the repository contract that covers conditions and checks (`model.appends.conditions`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import timedelta

@@ -4,8 +4,6 @@ A backend's test module subclasses `StorageContract` and supplies a `backend` fi
 independent of the backend; `Backend` describes the differences, such as whether data is persistent.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -5,8 +5,6 @@ expected outcome with the pure decision over a log of dictionaries. Every reposi
 here, and a partition's leader in `tests/node/requests/test_ingest_decisions.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Most tests run three times: while the store still holds the deleted events, afte
 their data, and after the deduplication window has passed and scavenging has removed their ids too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The subscription contract: every stored and new event is delivered once, in order."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The part of the repository contract about reading and erasing by label."""
 
-from __future__ import annotations
-
 import pickle
 from datetime import timedelta
 from random import Random

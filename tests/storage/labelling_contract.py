@@ -1,7 +1,5 @@
 """How every repository stores the labels of an append. `RepositoryContract` includes it."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.config.schema import Limits

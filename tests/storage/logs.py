@@ -1,7 +1,5 @@
 """Builds valid entries for tests: a partition's log that grows and is truncated as a leader's is."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random

@@ -3,8 +3,6 @@
 Each test has a prefix of its own, so the tests can share a store.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -4,8 +4,6 @@
 import as another fixture, with a server of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

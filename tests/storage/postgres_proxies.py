@@ -1,7 +1,5 @@
 """What may stand between a process and its PostgreSQL server: PgBouncer, and a network that goes silent."""
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

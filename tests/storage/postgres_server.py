@@ -7,8 +7,6 @@ storage tests use the server that `ALLSOURCE_TEST_POSTGRES_DSN` names instead, u
 PostgreSQL refuses to run as root. Under root it runs as `nobody`, who must be able to read the binaries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import copy

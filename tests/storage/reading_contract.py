@@ -1,7 +1,5 @@
 """The read part of the repository contract: by position, type and time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """What the repository contract needs from a backend's test module, and shared helpers."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Protocol
 

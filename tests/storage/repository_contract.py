@@ -4,8 +4,6 @@ A backend's test module subclasses `RepositoryContract` and supplies a `backend`
 blocking forms pass its part `CallsContract`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta

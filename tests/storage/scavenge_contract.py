@@ -1,7 +1,5 @@
 """The contract for deletion records, rewrites and gaps. A backend's test module subclasses it."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The tag and mark part of the repository contract: gapless numbers, and positions that never decrease."""
 
-from __future__ import annotations
-
 import sys
 from itertools import pairwise
 from random import Random

@@ -1,7 +1,5 @@
 """Decompression and decoding bombs: typed decoding rejects them early."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from typing import Any

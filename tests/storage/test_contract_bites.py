@@ -4,8 +4,6 @@ Each mutant breaks one guarantee. The random histories must detect it within a f
 that the real backends pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """The examples of the guide to embedded use and of the package docstrings run on each backend."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

@@ -1,7 +1,5 @@
 """Timers that are due together fire over many loop iterations, in a repository and on a node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import contextmanager

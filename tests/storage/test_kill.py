@@ -4,8 +4,6 @@ Everything that it reported must be present afterwards: what was synced with dur
 was written with "os". The indexes must match the log. The time of the kill is random; the seed is printed.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

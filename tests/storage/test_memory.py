@@ -1,7 +1,5 @@
 """The memory backend against the contract."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.storage.model.entry import Mark, Place

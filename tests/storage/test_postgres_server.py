@@ -1,7 +1,5 @@
 """Which installation of PostgreSQL the tests use, and what happens without one."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

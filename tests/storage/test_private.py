@@ -1,7 +1,5 @@
 """Stored files are private to their user, regardless of the umask."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

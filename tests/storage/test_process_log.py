@@ -1,7 +1,5 @@
 """The node's log never raises and never blocks, whatever happens to standard error (rule 31)."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

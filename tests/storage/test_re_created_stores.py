@@ -1,7 +1,5 @@
 """A cursor is valid in the store that gave it, and in no store that replaces it."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import aclosing
 

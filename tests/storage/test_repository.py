@@ -1,7 +1,5 @@
 """The repositories against their contract, their addresses, and their behaviour when the disk fails."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

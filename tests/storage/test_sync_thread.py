@@ -1,7 +1,5 @@
 """The sync thread, and the tasks of an embedded store that wait for it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

@@ -1,7 +1,5 @@
 """The work of listing the timers of many streams whose records share a few large entries."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each test has streams of its own, so the tests can share a store.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta

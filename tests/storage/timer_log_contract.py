@@ -1,7 +1,5 @@
 """The contract for timers in a log: the queue, past states and scavenging. A backend subclasses it."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest import mock
 

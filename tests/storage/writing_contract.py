@@ -1,7 +1,5 @@
 """The repository contract under concurrent writers. `competing_writers` describes the model."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.storage.repository import EventStreamRepository

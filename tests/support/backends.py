@@ -1,7 +1,5 @@
 """The memory and RocksDB backends of the contract suites."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from pathlib import Path

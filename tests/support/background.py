@@ -1,7 +1,5 @@
 """Keeps the background work of in-process nodes away from a test that counts or compares exactly."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 

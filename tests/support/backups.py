@@ -1,7 +1,5 @@
 """A config file and a backup location, with the commands that act on them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Runs the checkpoint commands against a cluster of processes."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

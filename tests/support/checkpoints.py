@@ -1,7 +1,5 @@
 """Checkpoints and config files that tests write without starting a node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

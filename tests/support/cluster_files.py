@@ -1,7 +1,5 @@
 """Config files for clusters of processes whose members change."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The HTTP routes that change a cluster's members, over a stub controller."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs the installed `allsource` command, and clusters that it launches."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -8,8 +8,6 @@ Run as a program, the module is one of several processes that share a repository
 `python -m tests.support.conditional_writers URL SEED FIRST COUNT ROUNDS` prints its record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import sys

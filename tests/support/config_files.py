@@ -1,7 +1,5 @@
 """The text of a config file with given nodes."""
 
-from __future__ import annotations
-
 import json
 
 

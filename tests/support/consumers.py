@@ -1,7 +1,5 @@
 """Consumers that run in the background of a test."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Copies a partition between two RocksDB stores in one process."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

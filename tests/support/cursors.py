@@ -1,7 +1,5 @@
 """Appends events of an era, and checks which of them a saved cursor delivers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks queries of the dashboard and the alert rules against the metrics of a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

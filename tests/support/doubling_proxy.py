@@ -1,7 +1,5 @@
 """A proxy that delivers every request twice."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The example files of the repository, and a way to run the example programs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

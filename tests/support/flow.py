@@ -1,7 +1,5 @@
 """A consensus core with a log in memory, for the tests of flow control."""
 
-from __future__ import annotations
-
 from allsource.cluster.consensus.messages import Append, AppendReply, Message, Ready, Role, VoteReply
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, make_entry

@@ -1,7 +1,5 @@
 """A node with an HTTP session, and readers of its server-sent events."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

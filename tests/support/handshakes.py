@@ -1,7 +1,5 @@
 """Runs both sides of a handshake without a socket."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The HTTP application with every route, over stub services, and strict schemas for its responses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from allsource.config.schema import Limits

@@ -1,7 +1,5 @@
 """A worker that is in a consumer group through the HTTP API."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count

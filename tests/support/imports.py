@@ -1,7 +1,5 @@
 """Input lines for `allsource import`, and a fixture that runs the transfer commands."""
 
-from __future__ import annotations
-
 import json
 import os
 from concurrent.futures import ThreadPoolExecutor

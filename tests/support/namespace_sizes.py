@@ -1,7 +1,5 @@
 """Counts a namespace's size as a client can, to compare it with what the nodes report."""
 
-from __future__ import annotations
-
 from allsource.storage.model.packing import pack
 
 

@@ -1,7 +1,5 @@
 """Complete nodes that run in the test process and listen on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Collects the pages of a read."""
 
-from __future__ import annotations
-
 from allsource.config.schema import Limits
 from allsource.node.requests.read.pages import Pages
 from allsource.storage.reading.entries import RecentEntries

@@ -1,7 +1,5 @@
 """Opens the PostgreSQL backend, and inspects the server behind it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

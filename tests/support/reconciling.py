@@ -1,7 +1,5 @@
 """A reconciler with stubs for everything that it acts on."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import structlog

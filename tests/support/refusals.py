@@ -1,7 +1,5 @@
 """Makes a fake node refuse a request, or never respond to it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from allsource.cluster.protocol.requests import (

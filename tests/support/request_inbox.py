@@ -1,7 +1,5 @@
 """A fake connection and request frames for the tests of the request inbox."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from allsource.cluster.budgets.request_inbox import Batch, Payload, RequestInbox

@@ -1,7 +1,5 @@
 """Opens, inspects and damages RocksDB stores."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An S3 server on loopback with one bucket, whose failures a test chooses, and boto3's settings for it."""
 
-from __future__ import annotations
-
 import os
 import threading
 from base64 import b64encode

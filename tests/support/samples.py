@@ -3,8 +3,6 @@
 `scripts/test --all` runs every case.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from random import Random

@@ -5,8 +5,6 @@ so the clocks advance, and RocksDB's caches and read-ahead decide what is slow. 
 of the loop. Steps are measured in reads, so a busy machine does not lengthen them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

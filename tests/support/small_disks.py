@@ -1,7 +1,5 @@
 """Lets data directories report the free space of small file systems, without root."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

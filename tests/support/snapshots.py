@@ -1,7 +1,5 @@
 """An aggregate with snapshots for the tests of typed events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

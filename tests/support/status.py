@@ -1,7 +1,5 @@
 """Fills in the fields that a test's cluster status, or that of an old release, leaves out."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

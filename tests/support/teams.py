@@ -1,7 +1,5 @@
 """A node with the namespaces `shop` and `bank`, each with a user of its name who has no other grant."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Certificates and raw connections for the tests of TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

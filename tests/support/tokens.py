@@ -1,7 +1,5 @@
 """Users and their access tokens for the tests of the HTTP API."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import structlog

@@ -1,7 +1,5 @@
 """Node.js and Go: those that `scripts/client-tools` has installed, or else the machine's own."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

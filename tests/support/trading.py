@@ -1,7 +1,5 @@
 """A cluster with a workload whose events depend on each other across partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """In-process nodes between which tests export and import."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """The TypeScript client for tests: its npm scripts, and its package as a user installs it."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

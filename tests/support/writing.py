@@ -1,7 +1,5 @@
 """Writes to a store while a test takes checkpoints of it."""
 
-from __future__ import annotations
-
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.logs import LogModel
 

@@ -1,8 +1,6 @@
 """Tracing: spans for calls, and context propagation from an append through event metadata to the
 handler."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The in-memory node for users' tests, and each fault that it can inject."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

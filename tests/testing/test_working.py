@@ -1,7 +1,5 @@
 """`working`, `settle` and `advance`: the contract in docs/guides/testing.md."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

@@ -23,8 +23,6 @@ healthy. Nodes also restart on empty directories, even two at once, and no comma
 directories are kept, and return at each stage of the replacement.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

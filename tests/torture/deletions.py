@@ -4,8 +4,6 @@ Each writer owns one stream and repeats a call until it knows the outcome, so it
 stream must hold. Every event's data is a random marker, which a search of files and logs can recognize.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Pure checks of what a restore must preserve, based on the writers' history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple

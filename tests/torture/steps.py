@@ -1,8 +1,6 @@
 """The steps of a torture run. Each step documents the precondition under which the cluster must survive
 it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

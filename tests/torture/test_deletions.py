@@ -1,7 +1,5 @@
 """The judges of deletions find each fault that they are meant to find."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

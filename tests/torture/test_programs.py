@@ -1,7 +1,5 @@
 """The long runs are not part of any suite, so check at least that they start."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

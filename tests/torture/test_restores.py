@@ -1,7 +1,5 @@
 """The judge of restores finds each fault that it is meant to find."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cli.drill.checks import judge

@@ -1,7 +1,5 @@
 """Fixtures that run the same typed calls on a client, a cluster repository and an embedded store."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The events of a small shop, as an application would define them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Values of every kind of class round-trip through events, and values that cannot are rejected."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import dataclass

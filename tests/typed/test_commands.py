@@ -1,7 +1,5 @@
 """`Aggregate.update` with an expected version or a key, and its blocking form."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """`allsource.context`, `Typed(metadata=)` and `causation`: what they add, and that retries stay retries."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import ExitStack, closing, nullcontext

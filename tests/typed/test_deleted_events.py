@@ -1,7 +1,5 @@
 """Typed reads and snapshots of streams that are truncated, deleted or erased."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

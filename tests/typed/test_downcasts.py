@@ -1,7 +1,5 @@
 """A program reads a new schema version while it still writes an old one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from decimal import Decimal
 

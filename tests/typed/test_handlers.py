@@ -1,7 +1,5 @@
 """Consumer group handlers that receive typed values."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

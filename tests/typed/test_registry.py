@@ -1,7 +1,5 @@
 """Event types: registration, upcasting of old data, and inconsistent definitions."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Snapshots: what a load reads, when a snapshot is taken, and when one is ignored."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

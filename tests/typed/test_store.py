@@ -1,7 +1,5 @@
 """`Typed` offers the same calls and results on a client and on a repository."""
 
-from __future__ import annotations
-
 from dataclasses import make_dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """`update`: what it retries, and what it must not."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

@@ -3,8 +3,6 @@
 Horizontal positions are percentages, so a chart fills any width while its text keeps its size.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence

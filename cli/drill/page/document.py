@@ -3,8 +3,6 @@
 The `TOKENS` of its CSS are those of the console's style.css, and a test compares the two.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence

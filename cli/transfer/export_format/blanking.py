@@ -3,8 +3,6 @@
 Every line keeps its length, and is padded with spaces, because an import records its progress as an offset.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

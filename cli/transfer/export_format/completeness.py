@@ -5,8 +5,6 @@ export continues. An export is whole if all counts are right, and it ends in a *
 that does not continue.
 """
 
-from __future__ import annotations
-
 from allsource.cli.transfer.export_format.lines import SectionEnd
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.printable import pluralize

@@ -10,8 +10,6 @@ It has no content, not even a length or a digest, so nothing that a user removes
 It does not depend on offsets either, so it still applies after `jq` has changed a line's white space.
 """
 
-from __future__ import annotations
-
 import re
 
 from allsource.cli.event_text.event_fields import Fields, event_of, shown_json, string_in

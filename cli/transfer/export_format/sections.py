@@ -6,8 +6,6 @@ truncates the rest and resumes there. In a `.zst` file each section is one frame
 frames as one text.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ recognize those appends as retries even if the source has deleted them, so it ne
 writes the ids before the stream's next event, where the import skips the deleted versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 

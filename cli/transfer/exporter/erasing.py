@@ -1,7 +1,5 @@
 """Finds whether an export holds data that its store has erased since, for a receipt."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

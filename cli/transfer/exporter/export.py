@@ -6,8 +6,6 @@ line stores the counts and cursors with which the next run continues. A finished
 *closing line*: a section end without `continues`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Reads the latest events: the newest of each partition, merged by time."""
 
-from __future__ import annotations
-
 from allsource.cli.transfer.exporter.selection import EndPositions
 from allsource.client import Client, Event, PartitionEvents, StreamEvents, TagEvents
 from allsource.storage.model.reads.subscriptions import EventSource, Selection, write_cursor

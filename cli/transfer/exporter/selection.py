@@ -1,7 +1,5 @@
 """Event selection for `tail` and `export`: filter options, and the current end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

@@ -1,7 +1,5 @@
 """`allsource tail`: prints the latest events and, with `-f`, new ones."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

@@ -9,8 +9,6 @@ part in two cases:
   such events, which join the part before them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter

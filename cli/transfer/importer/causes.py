@@ -6,8 +6,6 @@ A step begins when the previous one is committed, so the client's clock dates it
 import has thus stored the causes of all that it has stored.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterable, Iterator
 from itertools import groupby

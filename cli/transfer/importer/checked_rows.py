@@ -1,8 +1,6 @@
 """Caches the rows that `import` parses while it checks a file, so that it need not parse them again to
 store them."""
 
-from __future__ import annotations
-
 import marshal
 import tempfile
 from collections.abc import Iterator

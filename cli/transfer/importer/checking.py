@@ -10,8 +10,6 @@ event, so the check looks for it in its stream. An old event that is missing the
 A pipe can be read only once. Without `--sort`, only the ids at its beginning are checked (`piped`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

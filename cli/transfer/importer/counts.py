@@ -1,7 +1,5 @@
 """What an import has done with the events of one export, or with its rows. `report` prints it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ whole streams is always renumbered.
 A deleted snapshot never comes back: it is only a cache, and may hold data that was erased since.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

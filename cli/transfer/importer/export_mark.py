@@ -1,7 +1,5 @@
 """The mark in which a cluster records how far an export is imported (rule 136)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from hashlib import blake2b

@@ -1,8 +1,6 @@
 """Reads the input of `import` once before the first write. `InputCheck` validates the records, and
 `LaterLines` finds the lines that erase earlier events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A copy has a new id and a new position, so no group can recognize it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterable, Sequence

@@ -13,8 +13,6 @@ the events before the mark. Rows, and exports that another program has rewritten
 their events is compared with its stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

@@ -5,8 +5,6 @@ file has lost lines. Only the counts at the end of the section tell which, so ev
 is *held* in the buffer until then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, field
 

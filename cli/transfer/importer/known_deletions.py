@@ -5,8 +5,6 @@ data, so `--undelete` must bring the event back as erased. If the records cannot
 has covered, the import stops.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line

@@ -7,8 +7,6 @@ cluster has since deleted events. The mark has a byte offset and the checksum of
 Both must match, because two copies of an export can be continued differently.
 """
 
-from __future__ import annotations
-
 from allsource.cli.event_text.event_fields import Fields, fields_of
 from allsource.cli.event_text.records import Record, Splitter
 from allsource.cli.output import note

@@ -1,7 +1,5 @@
 """`allsource import`: appends the events of a file or a pipe to a running cluster."""
 
-from __future__ import annotations
-
 import codecs
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The options of one run of `import`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal
 

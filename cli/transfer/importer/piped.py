@@ -7,8 +7,6 @@ Text from a pipe may exist nowhere else, so the check rejects it only if the use
 After any other fault, the import still stores the lines before the faulty one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

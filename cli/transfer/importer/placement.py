@@ -14,8 +14,6 @@ If the input later lists X, that is a `StreamMismatch` too. Only a timer's event
 timer that fires in both clusters need not follow the same events in each.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Container, Sequence
 from contextlib import suppress

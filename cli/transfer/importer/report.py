@@ -1,7 +1,5 @@
 """Tells the user what `import` has done."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from allsource.cli.output import note, say

@@ -5,8 +5,6 @@ An import usually begins a part with each event, and the second B would then be 
 events with one id, only one may begin a part. A temporary SQLite database holds the ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from allsource.cli.event_text.records import Place

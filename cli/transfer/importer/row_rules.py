@@ -11,8 +11,6 @@ Suppose that a stream has lost two events, and the input is A, B, C. If the stor
 they *explain* both lost events, and C is new. If it knows only that of A, then B and C are in doubt.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence

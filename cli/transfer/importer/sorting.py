@@ -4,8 +4,6 @@ Events with equal times keep their order, and so do the events of each stream of
 checked for missing lines first. It then gets new section ends, and its deletions follow all its events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from allsource.cli.event_text.event_fields import Fields, fields_of

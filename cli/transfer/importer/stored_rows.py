@@ -7,8 +7,6 @@ Times never decrease in a partition, so an import with `--keep-times` could fail
 deleted. Otherwise the row is *late*, and `checking` can reject the input in advance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from bisect import bisect

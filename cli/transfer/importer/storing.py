@@ -16,8 +16,6 @@ too, even if another writer creates the expected version: that write would advan
 the old times would be rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

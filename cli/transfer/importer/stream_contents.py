@@ -4,8 +4,6 @@
 The new id begins with the `copy_key`, a hash of the original id, by which a later import finds the copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

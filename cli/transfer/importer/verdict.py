@@ -12,8 +12,6 @@ input had A, B, and that the user says with `--new-events` that the rows of this
 A fork in one stream shows that the whole file is another input. `input_names` has the ids that it gets.
 """
 
-from __future__ import annotations
-
 from allsource.cli.transfer.destination import StreamMismatch
 from allsource.cli.transfer.importer.options import Options
 from allsource.cli.transfer.importer.row_rules import StreamRules

@@ -8,8 +8,6 @@ must never change.
 A field can follow the array, so an event that lacks one waits, and so do the events after it.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Collection, Iterator

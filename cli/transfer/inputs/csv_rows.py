@@ -11,8 +11,6 @@ Nothing marks a header in CSV, and a list of settings looks like a table of two 
 the header could be a row, or a row could be another header, the user decides with `--header-line`.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import Counter

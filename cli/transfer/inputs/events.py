@@ -8,8 +8,6 @@ input always gives the same ids, and two equal lines get different ones. Each st
 that correcting a failed line does not change the ids of later lines that other streams have already stored.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Lists an input's fields with sample values, so that the user can name them in options. Pure."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the stream, type and time in the objects and rows of other programs. Pure."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 

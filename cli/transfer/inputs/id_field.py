@@ -6,8 +6,6 @@ alone, so an id shows which field it came from. The computation must never chang
 events.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from functools import lru_cache

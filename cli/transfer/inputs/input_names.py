@@ -7,8 +7,6 @@ stored event shows whether it is from this input. The computation must never cha
 adds events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 

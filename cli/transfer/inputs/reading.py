@@ -1,7 +1,5 @@
 """The options of `import` that say how its input is read."""
 
-from __future__ import annotations
-
 import re
 from bisect import insort
 from collections.abc import Callable, Iterator

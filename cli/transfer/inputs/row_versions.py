@@ -1,7 +1,5 @@
 """Finds the schema version of each object that `import` reads. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from allsource.cli.event_text.event_fields import Fields

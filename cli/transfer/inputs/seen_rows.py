@@ -1,8 +1,6 @@
 """Recognizes a row that occurs twice in one input with the same id, as in concatenated dumps that
 overlap."""
 
-from __future__ import annotations
-
 import weakref
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ ahead, so each batch holds the text that arrived while the previous one was bein
 therefore gives large batches, and a slow one (`allsource tail -f --json | allsource import -`) no delay.
 """
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import threading

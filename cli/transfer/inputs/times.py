@@ -3,8 +3,6 @@
 A stored time cannot be corrected, so a text that these would read as another time is rejected.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`allsource move`: the command and its options."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

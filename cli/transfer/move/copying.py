@@ -1,7 +1,5 @@
 """Copies a read-only store with `export` and `import`, through a temporary file that has no name."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from io import BufferedReader

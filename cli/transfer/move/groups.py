@@ -7,8 +7,6 @@ new ends of the partitions, with which a member converts the table's positions.
 A member *claims* a partition by raising the generation of the group's marks there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ They keep `import --undelete` from bringing erased data back, and any import fro
 one has kept (`stream_state.stream_marks`).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from allsource.client import Mark

@@ -10,8 +10,6 @@ repeated.
    their handlers cancel. Retention comes last.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

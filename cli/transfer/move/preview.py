@@ -4,8 +4,6 @@ The estimate extrapolates from a few seconds of a real export. This process is t
 export and the import, so the sample reflects this machine and the size of the events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

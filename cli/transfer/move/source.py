@@ -3,8 +3,6 @@
 In the methods, `partitions` is the cluster's number of partitions, and `choice` is the value of `--marks`.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

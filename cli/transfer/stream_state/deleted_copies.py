@@ -15,8 +15,6 @@ first is a copy only if all of these hold:
 If only condition 3 is unknown, the event is *unsure*, and is reported as a `Doubt`. Any other event stays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ An export omits deleted events. If the source has deleted versions 1 to 3 of a s
 3. After all events, a deletion line with `first_version` 4, which is a second removal.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b

@@ -9,8 +9,6 @@ A mark records the last barrier that was applied from each source partition. A r
 barrier that an interrupted one has missed, but does not write the same barrier again.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 

@@ -4,8 +4,6 @@ An erasure that finds its events by label or by id misses those that are already
 from a file would bring back data that was meant to be erased.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress

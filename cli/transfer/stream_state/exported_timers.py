@@ -6,8 +6,6 @@ both cover fired, cancelled and pending timers. They hold a timer's name as a sh
 A *reach* in a history is the last event for which a consumer group has changed a timer (rule 124).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial

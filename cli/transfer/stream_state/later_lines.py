@@ -7,8 +7,6 @@
   set.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -6,8 +6,6 @@ instead: a copy's id is derived from its original's. The import knows the origin
 fired, or if an earlier run of the export lists it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple

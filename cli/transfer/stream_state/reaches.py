@@ -15,8 +15,6 @@ A timer record identifies the event by its time and position, and an import chan
 Of several events with one timestamp, the export names the last, and `importer.causes` stores it last.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections import defaultdict

@@ -18,8 +18,6 @@ deleted, or 0. In `head`, it is 0 again once the stream is reopened. `head` is N
 deleted forever.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress

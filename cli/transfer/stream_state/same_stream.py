@@ -6,8 +6,6 @@ removal, and its *deleted parts*, each with the first id, the count and the type
 stream must have those events at their original versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.cli.output import to_type

@@ -10,8 +10,6 @@ An export can also erase and then delete a version without naming its id. Furthe
 versions as the source numbers them: `/last` has the highest, and `/N` a bitmap of block N (rule 104).
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

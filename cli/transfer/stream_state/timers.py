@@ -17,8 +17,6 @@ A stream's history is an `EndedTimers` in a file, and a `FiredTimers` in a reque
 both cover fired, cancelled and pending timers. They hold a timer's name as a short hash, its *key*.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from contextlib import suppress

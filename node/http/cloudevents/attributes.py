@@ -1,7 +1,5 @@
 """Validates CloudEvents attributes, and converts them to and from an event's metadata."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

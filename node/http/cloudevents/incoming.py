@@ -10,8 +10,6 @@ the append again with their metadata. The leader still decides whether it is a d
 delivery's trace stays stored.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ those entries of its metadata that are valid attributes. An erased event has no 
 attribute `erased`. An event's labels are in `attributes.LABELS`.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -8,8 +8,6 @@ One batch is out at a time, and a fetch repeats it until it is settled. A lost r
 timer, and a worker never has two batches with events of one stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

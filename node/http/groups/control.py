@@ -5,8 +5,6 @@ with which a skip notifies the members anyway: it repeats whether the group is p
 discard is its link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 

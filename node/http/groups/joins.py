@@ -5,8 +5,6 @@ nonce in a receipt. A receipt has no space for the node's id, so the nonce ends 
 a retry finds the node by hashing the id of each node.
 """
 
-from __future__ import annotations
-
 import os
 from hashlib import blake2b
 

@@ -6,8 +6,6 @@ worker replaces the member then, it ends as in a crash: it stores nothing more, 
 unfinished attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

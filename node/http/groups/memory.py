@@ -15,8 +15,6 @@ member that has only such pages *borrows* its next one from a reserve of an eigh
 loans count twice, so that a worker that fails at every event leaves half of the reserve to the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -5,8 +5,6 @@ handles many events in one call, so its error may quote any of them. Quotations 
 which misses short and transformed values.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

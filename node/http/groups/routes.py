@@ -4,8 +4,6 @@ A user who may not list all groups gets those that its grants name. The node fin
 that this user could send itself: a listing for each granted prefix, and a read for each granted name.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress

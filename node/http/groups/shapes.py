@@ -1,7 +1,5 @@
 """The bodies of the routes for consumer groups. The OpenAPI document is generated from them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, TypedDict
 
 import msgspec

@@ -1,7 +1,5 @@
 """Gives the client's logic for groups the access of one HTTP caller to the service."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable
 from typing import NamedTuple

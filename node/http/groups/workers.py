@@ -4,8 +4,6 @@ A member's name has the id of the node that runs it, and a digest of the user wh
 check the caller and forward the request, as a load balancer requires, without sharing state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

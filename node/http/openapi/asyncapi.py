@@ -3,8 +3,6 @@
 It covers the WebSocket messages and their form as Server-Sent Events.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -8,8 +8,6 @@ Code generators choose types that are too small unless the document says otherwi
 `tests/node/http/test_openapi_generators.py` lists the constructs that break them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain

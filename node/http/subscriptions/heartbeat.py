@@ -4,8 +4,6 @@ Clients and proxies take silence for a broken connection. A heartbeat is the cur
 past the events that a filter omits. So only what the client receives postpones it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

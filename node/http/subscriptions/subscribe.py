@@ -1,7 +1,5 @@
 """The subscription route: parses the request and runs the send loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

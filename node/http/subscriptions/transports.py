@@ -8,8 +8,6 @@ browser buffers all messages, however slowly its page handles them. A page can t
 `grant=N` in the URL, and then `{"grant": N}` for N more events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

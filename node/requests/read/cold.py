@@ -5,8 +5,6 @@ fetched, so only a few are in progress at once. The others hold nothing, and sta
 One connection gets only some of the places, so its backlog does not delay the others.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

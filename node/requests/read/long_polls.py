@@ -14,8 +14,6 @@ round. While it hears from no leader, polls still wait, because no replica may h
 keeps the polling rate low.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag

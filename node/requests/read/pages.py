@@ -4,8 +4,6 @@ Listing a stream reads its newest slice, which takes about ten microseconds, so 
 their statistics have their own size limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from allsource.cluster.protocol.requests import (

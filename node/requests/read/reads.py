@@ -22,8 +22,6 @@ reads. Further costly pages wait for it, so a caller has at most one unfinished 
 A read that has to wait for the disk steps aside (`cold`).
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Sequence

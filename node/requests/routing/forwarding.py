@@ -8,8 +8,6 @@ A long poll is not retried when the replica reports `Unavailable`. The subscribe
 thousands may be waiting on the same partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol

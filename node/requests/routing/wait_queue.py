@@ -4,8 +4,6 @@ A bounded number of them wait here, by partition, until there is a route or thei
 that came from a peer does not wait: the peer routes it again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 

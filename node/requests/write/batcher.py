@@ -11,8 +11,6 @@ Appends collect in the bounded `LockFreeEventQueue`. Once per loop iteration, a 
 If the first two steps would take too long for one iteration, `LargeAppends` does their work in advance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from allsource.cluster.budgets.time_slices import Scheduler

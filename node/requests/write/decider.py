@@ -4,8 +4,6 @@ The rules are those of `storage.model.appends.decision`, which every store share
 lookups, and adds the node's `AppendPolicy`.
 """
 
-from __future__ import annotations
-
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.requests.context import AppendContext, ReplicaState
 from allsource.node.requests.write.large_appends import LargeAppends

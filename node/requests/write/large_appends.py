@@ -9,8 +9,6 @@ Such an append stays first in the queue, and later ones wait, while it passes th
 A small append proves costly when its decision raises `LimitReached`. The run then puts it back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from allsource.config.schema import Limits

@@ -4,8 +4,6 @@ The sizes lag by a second or two (`node.namespaces`). The check follows the deci
 retry of a stored append gets its result.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

@@ -5,8 +5,6 @@ becomes one entry (`storage.model.entry`). Until it is proposed, its appends exi
 `LogView`. Then they wait as one `Proposed`, and each gets its own response.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

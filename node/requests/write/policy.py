@@ -1,7 +1,5 @@
 """What a node's configuration, its users and its peers allow an append to do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -8,8 +8,6 @@ only consensus can change the partition's log. If it does, `LargeAppends` discar
 effect until the batcher takes the append from the queue, and dates its timers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ response depends on one of its appends, because a read barrier must not wait for
 exist. Until then the batch is in no log, so the appends of a dropped batch were definitely not stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from allsource.node.requests.context import AppendContext, ReplicaState

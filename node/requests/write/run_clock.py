@@ -1,7 +1,5 @@
 """The time of one run of the batcher: how long it may last, and how it dates its appends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from allsource.cluster.protocol.requests import AppendRequest

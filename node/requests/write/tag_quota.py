@@ -5,8 +5,6 @@ replicated, survives a change of leader, and does not count truncated entries. O
 counted, starting with their first append under the quota.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 

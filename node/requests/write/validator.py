@@ -1,7 +1,5 @@
 """Validates an append's names, events and size, before it is decided."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from allsource.node.requests.context import AppendContext, ReplicaState

@@ -1,7 +1,5 @@
 """Generated text in a Markdown page: it stands between two comments that name it."""
 
-from __future__ import annotations
-
 
 def markers(name: str) -> tuple[str, str]:
     return f"<!-- begin: {name} -->", f"<!-- end: {name} -->"

@@ -14,8 +14,6 @@ lacks a program says so on the page, and makes the exit status 1.
 --minutes  The time after which a command counts as failed. `--long` allows five times as much.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -3,8 +3,6 @@
 The headline results are in docs/performance.md, and the others in docs/reference/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path

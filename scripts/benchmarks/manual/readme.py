@@ -1,7 +1,5 @@
 """The README's figures. They are read from docs/performance.md, so the two cannot differ."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The sections of docs/performance.md and docs/reference/benchmarks.md, in order, with their commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from importlib.util import find_spec
 from typing import NamedTuple

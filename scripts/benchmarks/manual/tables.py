@@ -1,7 +1,5 @@
 """Reads the tables that benchmarks print, as aligned text or as Markdown, and writes them as Markdown."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping

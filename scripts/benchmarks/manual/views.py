@@ -4,8 +4,6 @@ A workload has its absolute figure in one section. Many benchmarks also measure 
 baseline, with a somewhat different result each. Their views keep only the ratios to that baseline.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

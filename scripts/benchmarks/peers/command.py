@@ -16,8 +16,6 @@ As root, PostgreSQL runs as `nobody`, who must be able to reach its programs and
 a system fails or returns a wrong result, and the page then says so. The command needs Linux.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

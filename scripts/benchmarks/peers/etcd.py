@@ -1,7 +1,5 @@
 """etcd: a key for each event, written by a transaction that checks the neighbouring keys."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack

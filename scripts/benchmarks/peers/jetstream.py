@@ -1,7 +1,5 @@
 """NATS JetStream: a subject for each stream, in one file-backed JetStream stream with three replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

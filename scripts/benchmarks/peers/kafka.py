@@ -1,7 +1,5 @@
 """Kafka: a topic of 32 partitions for each round, in which a stream is the key of its records."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

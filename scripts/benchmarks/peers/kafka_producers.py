@@ -1,7 +1,5 @@
 """The clients that append to Kafka. Which one is fastest depends on the number of writers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """Three Kafka servers, each a broker and a controller, from the libraries in $KAFKA_HOME/libs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

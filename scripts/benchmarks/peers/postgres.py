@@ -1,7 +1,5 @@
 """PostgreSQL: one table of events, on a primary with two streaming standbys."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

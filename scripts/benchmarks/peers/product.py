@@ -1,7 +1,5 @@
 """allsource: three nodes with the settings of config/three-nodes.yaml."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path

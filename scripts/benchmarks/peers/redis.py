@@ -4,8 +4,6 @@ The client is a thin protocol on hiredis, the C codec that redis-py also uses, w
 per-command overhead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Formats the results as a Markdown section and an SVG chart."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What the workloads need of a store, and the processes of its servers."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """The workloads, and the checks that a system did the work that it was timed for."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -6,8 +6,6 @@ a crash of such a call counts as an attempt. Suspects without a counted crash go
 not wait for the culprit, and repeated kills from outside do not keep hitting one event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence

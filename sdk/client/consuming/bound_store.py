@@ -4,8 +4,6 @@ A retried write can arrive after a restore or a forced recovery, when its positi
 Its generation does not fence it, because the stored generations have gone back too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any

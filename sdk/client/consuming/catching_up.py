@@ -8,8 +8,6 @@ A paused group never counts as caught up: a rebuild empties the tables before it
 pause is the only sign of that.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from itertools import count

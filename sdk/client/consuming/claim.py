@@ -6,8 +6,6 @@ is recorded before the first event is handled. A successor that finds an unfinis
 event at a time, alone in its process (`attempts`). A third mark counts the crashes of those calls.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial

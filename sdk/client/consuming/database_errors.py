@@ -5,8 +5,6 @@ a framework may wrap an error, so the whole chain counts, with the members of ex
 decides what each cause costs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from enum import Enum, auto

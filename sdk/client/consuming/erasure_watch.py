@@ -9,8 +9,6 @@ A receipt does not wait for a member that its coordinator has forgotten. So a me
 got no response reads the records before each call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable

@@ -4,8 +4,6 @@ A failure is an event in a separate stream of the group. Nothing is written when
 partition's marks show whether it still applies (`storage.groups.group_records`).
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from allsource.client.consuming.log import LOG

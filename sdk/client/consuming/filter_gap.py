@@ -1,7 +1,5 @@
 """Finds an event that a new filter selects, and that the group has passed over under its former one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ It is a `GroupControl` whose writes are retried through a short outage, and can 
 group.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from itertools import chain

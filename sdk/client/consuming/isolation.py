@@ -6,8 +6,6 @@ calls share it, and a call under suspicion holds it alone. Consumers may run on 
 lock is thread-safe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Where a member reports what it skips, waits for and retries."""
 
-from __future__ import annotations
-
 import logging
 from contextvars import ContextVar
 

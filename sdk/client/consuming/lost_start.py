@@ -4,8 +4,6 @@ Such a group looks like a new one there, and the partition's current end would s
 recovery.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from allsource.client.consuming.store import Access

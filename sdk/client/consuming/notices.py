@@ -1,7 +1,5 @@
 """Keeps notices and erased events from a read model's handler that has not asked for notices."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

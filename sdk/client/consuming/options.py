@@ -1,7 +1,5 @@
 """A consumer's options, and the context that its handler receives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 

@@ -10,8 +10,6 @@ transactions. Marks of different partitions cannot move together, so a group wit
 all its positions in one partition (`StoredCut`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Iterator

@@ -26,8 +26,6 @@ A call that its `handler_timeout_s` has cancelled does not count if a probe fail
 database has only responded late, the handler's own load can be the cause, so few such calls are free.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

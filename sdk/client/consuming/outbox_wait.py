@@ -4,8 +4,6 @@ Such an append has no position until a relay stores it. The store indexes the id
 event, so the wait finds the append by that id, and then continues as for any other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import NamedTuple

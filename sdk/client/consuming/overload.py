@@ -8,8 +8,6 @@ The probe tests only the member's client. A refusal through another client there
 call has had a success through that client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 

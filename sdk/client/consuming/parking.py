@@ -21,8 +21,6 @@ An event is counted as parked in memory first and stored afterwards. No later ev
 between, and a member that dies before the write has not moved the group's mark past it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

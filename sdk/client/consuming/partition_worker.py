@@ -17,8 +17,6 @@ has kept.
 If the cluster is unreachable during a release, the next member repeats whatever could not be recorded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine

@@ -5,8 +5,6 @@ marks. Such a handler's effects are invisible to the member, so no failed call c
 `read_models.table_positions` extends them for positions that move in the handler's transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ goes to each of: the page that is being handled, the pages that wait, the page t
 the events that are queued for `concurrency`. A page always has room for one event.
 """
 
-from __future__ import annotations
-
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.reads.subscriptions import EVENT_BYTES_AT_FIRST, EventSource, Selection, Span

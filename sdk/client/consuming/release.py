@@ -1,7 +1,5 @@
 """`Release`: the one owner of the state "given up" of a worker's claims."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 from enum import Enum

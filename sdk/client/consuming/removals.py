@@ -1,7 +1,5 @@
 """Finds out whether a handler's event was erased or deleted, so that no stored error quotes it."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from contextlib import suppress

@@ -6,8 +6,6 @@ loop. A generator is refused, because nobody knows what its values are for, and 
 collection, which may be meant to run in turn or together.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Retries cluster calls until they succeed or fail permanently."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

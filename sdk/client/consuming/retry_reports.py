@@ -8,8 +8,6 @@ A record can be some seconds old, so a claim that ends in order writes a last on
 successor repeats the attempts that were not recorded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator

@@ -8,8 +8,6 @@ A store or a database that hangs raises no error. So a timeout probes both at on
 long as the outage, and a probe after it would find nothing. `outages` decides whether the attempt counts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -4,8 +4,6 @@ They receive an event at the same moment, so they also save at the same moment. 
 marks or none. After any failure, each group therefore sends its own, and gets its own outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Members of a group divide its events, so each such handler misses some. Several 
 normal, and a factory makes a new function for each. Handlers are therefore compared by their code.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ A member keeps running through an outage of the cluster, and while a partition m
 like a member at work, so each is logged, at a bounded rate.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -4,8 +4,6 @@ A user may answer a failure with a `skip` to its position, so the events before 
 partition is released before that, nothing is reported, and the next member meets the failure again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from allsource.client.consuming.options import Options

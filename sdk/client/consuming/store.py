@@ -1,7 +1,5 @@
 """The interface that a consumer needs from its client."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from typing import NamedTuple, Protocol
 

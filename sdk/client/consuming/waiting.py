@@ -5,8 +5,6 @@ But it also moves past events that are parked, discarded or skipped, so the wait
 of the mark carries the append's consistency token: after a restore, other events may have its positions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress

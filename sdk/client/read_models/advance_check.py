@@ -9,8 +9,6 @@ The row `GROUP/advanced` says which is the case in a partition, and has the posi
 that row, a position above 0 is the handler's own, if the group has started at the beginning.
 """
 
-from __future__ import annotations
-
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.options import Context, Options, ParkingTable, parts_of
 from allsource.client.errors import HandlerFailed

@@ -4,8 +4,6 @@ Their statements run in threads, so that they do not delay the member's heartbea
 `tables.SqlTable`. No library is imported before a table of its kind is made.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from abc import abstractmethod

@@ -5,8 +5,6 @@ That is right only for the table that has their effects, so an older copy is ref
 converts all rows, and their generation shows that it has happened.
 """
 
-from __future__ import annotations
-
 import json
 
 from allsource.client.consuming.options import replay_row

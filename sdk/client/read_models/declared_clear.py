@@ -1,8 +1,6 @@
 """The `clear` of `read_model`. It runs in a transaction like the handler's, so it gets the same kind of
 connection or session, and cannot commit."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A table has the SQL and the decisions, and its driver runs the statements. Appli
 so these methods are on an object of their own, where no name of a subclass can replace them.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence

@@ -13,8 +13,6 @@ The evidence is in rows of the table, so that a restore of the table takes it ba
   if the table lacks their data, and otherwise has the position of the parked notice.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ out at its next `advance`, and an idle one never. So the periodic probe also rea
 compares them with the member's claims.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

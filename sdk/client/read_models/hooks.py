@@ -1,7 +1,5 @@
 """Runs the application's hooks for the end of a transaction, which comes after the calls of its events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context

@@ -5,8 +5,6 @@ all commits of a claim if it has the last one. Each statement that moves a posit
 commit. The loss of the claim itself shows in the row's generation.
 """
 
-from __future__ import annotations
-
 from allsource.client.consuming.options import BatchContext, Context
 
 

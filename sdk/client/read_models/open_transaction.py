@@ -5,8 +5,6 @@ PostgreSQL evaluates a cursor WITH HOLD at the commit, and the query of this one
 the cursor, so closing it also proves that the transaction is still the same. SQLite has an authorizer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import traceback

@@ -8,8 +8,6 @@ must not lack the effects of earlier events. So it matters where the connection 
 * A standby of that database lags, so the table's transaction runs the statements in its place.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from enum import Enum, auto

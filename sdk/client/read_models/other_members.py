@@ -4,8 +4,6 @@ Each would get only some of the partitions. A member claims a partition in its t
 attempt in the store. So a table that lacks the claim of such an attempt is not that member's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -6,8 +6,6 @@ paused meanwhile, because an idle member would not notice by itself. An interrup
 paused, and running it again completes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A table as one claim uses it: with retries, through outages, and checked for lost commits."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

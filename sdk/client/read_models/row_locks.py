@@ -16,8 +16,6 @@ claim is in progress, because all waiting handlers can be before it in the pool'
 does not count as an attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

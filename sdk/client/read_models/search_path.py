@@ -11,8 +11,6 @@ not insert is somebody else's in any case.
 The SQL has no `$`, `%`, `?` or `:`, which the drivers would take for parameters.
 """
 
-from __future__ import annotations
-
 _SELECTS_SCHEMA = """(
 SELECT source IN ('client', 'session')
 AND NOT (current_schema() = current_user AND strpos(setting, chr(36) || 'user') > 0)

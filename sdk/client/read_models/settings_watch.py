@@ -7,8 +7,6 @@ handler's statements to `note`.
 A handler that reads through another connection can need a transaction of its own too (`other_connections`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ served, whatever the reason is, goes to the table's own method, and so gets its 
 wait only briefly for a lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

@@ -19,8 +19,6 @@ transactions, and while there is such an event, all transactions wait only brief
 back the other partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

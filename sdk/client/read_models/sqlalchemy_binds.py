@@ -8,8 +8,6 @@ the positions, and an alias's options never apply to another engine or event.
 Any other engine keeps its own connection, which may only read (`other_connections`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, MutableMapping, Sequence
 from functools import partial
 from typing import Any

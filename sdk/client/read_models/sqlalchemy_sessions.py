@@ -12,8 +12,6 @@ those of its class, and would cost a tenth of a short call, so `_Preceded` wraps
 `sqlalchemy_binds` decides which connection a session gets for each engine.
 """
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Callable

@@ -11,8 +11,6 @@ run one at a time for a while. Such a call holds no other midway, so it may take
 long call keeps the repetition from running alone, the timeout grows instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import types

@@ -13,8 +13,6 @@ A restore rolls the list back, but not the table. So the table has a copy of the
 agreed. Within that history, a claim corrects the copy from the list. In another, it corrects the list.
 """
 
-from __future__ import annotations
-
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import replay_row

@@ -1,7 +1,5 @@
 """The `Positions` of a group with a table. A member reaches this package only through these classes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -19,8 +19,6 @@ has lost is refused instead of skipping their successors.
             table.advance(context)
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Protocol, runtime_checkable

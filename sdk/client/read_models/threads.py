@@ -8,8 +8,6 @@ before it begins a call, if further calls wait. Short calls then run one after a
 a call that blocks still delays no other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -10,8 +10,6 @@ deadlock with the application. PostgreSQL ends a transaction that is in a cycle 
 for a lock for a fifth.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

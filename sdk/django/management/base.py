@@ -1,7 +1,5 @@
 """What the commands for workers and the relay share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Reversing it keeps them, because they may hold appends that are not stored yet. 
 PostgreSQL nor SQLite gets none: `append` and `DjangoTable` reject it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import migrations

@@ -4,8 +4,6 @@ Each table is completed wherever the routers allow its model. Programs that do n
 using it. Reversing the migration changes no table.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import migrations, models

@@ -9,8 +9,6 @@ A retry can run in another context, and so get other metadata and labels. The ap
 A `PackedEvent` is the tuple `(id, type, data, metadata, encoding)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple

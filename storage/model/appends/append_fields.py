@@ -5,8 +5,6 @@ fields, so a new field is known to all of them once it has a row. Most appends a
 part, and nothing else that matters here. One comparison tells that, and the table is then not consulted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from operator import itemgetter

@@ -9,8 +9,6 @@ A retry can arrive after a deletion. An erased event keeps its id and type. A tr
 first events, and the part keeps only its count, its types and its first id (rule 112).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.storage.model.answers import AppendedStream, AppendResult

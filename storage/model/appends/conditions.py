@@ -8,8 +8,6 @@ that ends early returns `Unfinished`, and the caller decides the append again fr
 because an event that does not match never starts to. Only a step that reaches the tag's end can accept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

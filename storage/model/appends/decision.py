@@ -32,8 +32,6 @@ The writer of the log assigns positions, because it knows where the log ends.
 This module is pure and runs for every append: measure before and after a change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b

@@ -6,8 +6,6 @@ first id of each part. After the window, the ids still count as used for another
 but as unused for all other appends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.storage.model.entry import Mark

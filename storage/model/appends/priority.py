@@ -5,8 +5,6 @@ progress, and the operator changes the cluster map to add the nodes that end the
 rejects each priority at a lower level of free space, so consumers cannot use up the space of the map.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from allsource.storage.model.appends.append import AppendRequest

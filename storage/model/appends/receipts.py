@@ -11,8 +11,6 @@ request's key selects the ring. The receipt in slot 3 of ring 17 is the four mar
 The marks' names lack the reserved prefix `$`, but only an administrator may move these marks.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

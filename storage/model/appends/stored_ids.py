@@ -4,8 +4,6 @@ Like the check for a retry, it finds only the first id of each part, and only un
 been deleted for the deduplication window. The lookup of one id also finds a command without events
 whose key gives that id (`command_keys`)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Annotated, NamedTuple
 from uuid import UUID

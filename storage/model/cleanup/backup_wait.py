@@ -1,8 +1,6 @@
 """Decides which deletions *wait*: background scavenging keeps their events until the next backup has copied
 them, so that a restore can undo the deletion (rules 117 and 118)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from allsource.storage.model.deletion.deletions import Deletion, DeletionState

@@ -8,8 +8,6 @@ A node can list only the marks of its own replicas. So in a cluster, a follower 
 name once in the partition of its source. Only the name of that mark counts.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Generator
 from typing import NamedTuple

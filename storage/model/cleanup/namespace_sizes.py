@@ -12,8 +12,6 @@ A removal needs the events, so scavenging must not pass the saved count (rule 14
 count is ignored, and everything is counted again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Lets the caller of a generator's steps add pauses where the generator reads the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 
 

@@ -5,8 +5,6 @@ another node leads. It is ignored if the policy or its set of streams has change
 restored, or if the log lacks that entry.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import suppress

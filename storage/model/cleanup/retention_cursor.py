@@ -8,8 +8,6 @@ A cursor states what the log shows, and never what a round has planned. A stream
 round sees its truncation, so a truncation that fails is planned again.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 PENDING_MAX = 1000

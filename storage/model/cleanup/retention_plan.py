@@ -15,8 +15,6 @@ only 1-30, it truncates before 31, and 20 events are *held*. A group also holds 
 A `bound` is the last log index to consider. A *slice* is the index row for one append's events in a stream.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence

@@ -12,8 +12,6 @@ An event is *live* unless it is deleted or erased. A *run* is a sequence of live
 given as its first position, count and size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator, Mapping
 from typing import Protocol
 

@@ -30,8 +30,6 @@ Each pass first *collects* the indexes of the affected entries, and then rewrite
 append within its entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import NamedTuple, Protocol

@@ -5,8 +5,6 @@ attaches the deleted parts. The leader writes them as *hollow* parts, which have
 id, but no data. The destination then recognizes a retry of a deleted append, as the source does.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta

@@ -9,8 +9,6 @@ An archiving record and its marks are never scavenged. Whoever follows the recor
 version in at least one of them, and needs no marks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from allsource.storage.model.entry import Mark

@@ -4,8 +4,6 @@ A receipt covers all deletion records that existed when it was first issued. Its
 nothing is stored for it, and it can be asked for again.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterable
 from hashlib import blake2b

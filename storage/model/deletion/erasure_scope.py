@@ -1,7 +1,5 @@
 """What the erasures and receipts of a namespace's user cover (rule 149)."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A search finds no deleted event, and no label is kept for later. So only times a
 partition 0: a client moves `LABEL_ERASURE_MARK`, and its node adds the marks of what the erasure covers.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from operator import itemgetter

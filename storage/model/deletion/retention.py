@@ -10,8 +10,6 @@ fires, and every change keeps that metadata, until an event with the metadata `R
 `retention_plan` turns the policies into truncations.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields

@@ -5,8 +5,6 @@ read. The module for the `eventsourcing` library takes snapshots only of streams
 Neither loads a snapshot once more is removed, so removing that snapshot changes no result.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from allsource.storage.model.answers import Removals

@@ -11,8 +11,6 @@ A handler cannot quote an event that was already erased when it was delivered. T
 `ErrorMetadata`, and keeps its error until the next removal from the event's stream.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Protocol
 
 import msgspec

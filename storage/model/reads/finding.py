@@ -10,8 +10,6 @@ A read of a tag with a query (`pages.ReadTag`) uses the same engine, and its pag
 way (`Found`).
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence

@@ -9,8 +9,6 @@ The events of a part share their labels. `candidate_parts` finds parts in the in
 the events within a part.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

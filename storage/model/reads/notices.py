@@ -1,7 +1,5 @@
 """Deletion records as readers see them: hidden by default, or delivered as notices."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import Literal

@@ -22,8 +22,6 @@ The caller sends the reads of `begin_round`, passes each response to `add`, and 
 returns None. While the merge `is_idle`, the caller waits with the long polls of `polls`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Mapping

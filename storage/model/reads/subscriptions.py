@@ -11,8 +11,6 @@ A `Cursor` holds the next number of each source. Subscribers store it as text, w
 history of each source's last event. A restore reuses numbers, so a number alone is ambiguous.
 """
 
-from __future__ import annotations
-
 import base64
 import zlib
 from binascii import b2a_base64

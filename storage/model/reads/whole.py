@@ -1,7 +1,5 @@
 """Reads without a `limit`. They return everything, or raise `TooLarge` before they exhaust the memory."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from allsource.storage.model.answers import StreamInfo

@@ -1,7 +1,5 @@
 """The point just before a user's deletion from one stream, for `restore --before-deletion` (rule 130)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ positions that lie beyond it, so a store that was only moved rejects none. Each 
 - The fork of an interruption has no cause, so that `eventsourcing` keeps its range of ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

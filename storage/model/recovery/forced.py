@@ -6,8 +6,6 @@ new voters and the reason, in a term that the old voters never reached. That ent
 entries, whether or not they were committed before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from allsource.storage.model.chunks import pack_events

@@ -10,8 +10,6 @@ positions 10 and 20, version 2 gets any position between them that a filler or g
 with a tag, it first gets an unused tag number in the same way, and that number narrows the positions.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b

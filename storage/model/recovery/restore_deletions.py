@@ -13,8 +13,6 @@ on either side of it. They are the stream's *tail*. The stream continues at 7, s
 `LaterDeletions` reads the entries after the point, `_RestoredScan` those up to it, and `LogRepair` decides.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import accumulate

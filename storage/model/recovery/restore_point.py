@@ -10,8 +10,6 @@ a *horizon*, a time up to which all logs are complete, and moves each position b
 This relies on timestamps. It cannot remove an effect whose cause is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

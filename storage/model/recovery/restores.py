@@ -4,8 +4,6 @@ Each engine records `Facts` about where its data is, and later passes them to `c
 those that it finds. No time, and no position in a log, affects that decision.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from allsource.storage.model.deletion.retention import Policies, StoredPolicies

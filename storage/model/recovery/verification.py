@@ -8,8 +8,6 @@ The module is pure: the backend supplies the records and rows. Each problem is r
 operator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Protocol

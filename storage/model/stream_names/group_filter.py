@@ -15,8 +15,6 @@ until its filter is reset.
 The definition is the data of the newest `CREATED` event in the group's stream.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import takewhile
 from typing import Literal, NamedTuple

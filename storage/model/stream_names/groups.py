@@ -10,8 +10,6 @@ previous holder. A *link* is a record in a parked stream. An operator can *disca
 *skip* ahead. A read model also keeps its position in a *table* of the application's database.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Sequence
 from functools import lru_cache

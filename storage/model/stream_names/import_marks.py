@@ -4,8 +4,6 @@ All users share these marks. A name has only a digest of its stream, so a reques
 the stream also names it.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Literal, get_args
 

@@ -3,8 +3,6 @@
 A namespace is only a set of prefixes. No name is rewritten, and the log does not mention namespaces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A request or a stored filter has two fields for them. For `order-` and `offer-`,
 `prefix` is their common beginning, `o`. A single prefix leaves `prefixes` empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated
 

@@ -9,8 +9,6 @@ Each *kind* of state has its own snapshot stream, so that two programs never rep
 The names of one stream's snapshot streams share a prefix, so that an erasure can list them all.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from hashlib import blake2b

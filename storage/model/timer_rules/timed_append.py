@@ -20,8 +20,6 @@ each stream. `TimerScan.examine` calls a function for each stream, and caches th
 a question. When it has read too much, it raises `StepEnds`, and the decision starts again with that cache.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ called *keys*. Its *history* has a row for the newest timer of each name, with t
 which that timer was set and ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

@@ -28,8 +28,6 @@ the stream also remembers the latest edition from each source. An older edition 
 that the latest has omitted.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Iterable
 

@@ -14,8 +14,6 @@ skip it, or *divide* the batch, so that the handler gets its events singly. Two 
   repeats one *claims* it. The last claim shows how far the batch got.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from allsource.storage.model.timer_state.past_timers import identity_of, inherited_among, may_have_forgotten

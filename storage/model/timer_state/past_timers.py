@@ -9,8 +9,6 @@ its *digest* is a hash of that. The record's `history` has the setting of each n
 neither. A *copy* is a timer that an import has set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 

@@ -11,8 +11,6 @@ timer is *doubtful* if it is restored as pending, but may have been cancelled be
 A stream's records are indexed under the name of its *mark*. A *key* is the digest of a timer's name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import filterfalse
 from operator import attrgetter

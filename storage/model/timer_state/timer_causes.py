@@ -30,8 +30,6 @@ belongs to a later event and has fired. Other changes are made. Three cases need
   unless the group or the timer is renamed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from hashlib import blake2b

@@ -6,8 +6,6 @@ changes, because it may concern a thousand streams with full histories.
 A *key* is a short digest. A `Place` identifies an append by its log index and its number in the entry.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A library gives a timer those labels, but a timer that was stored before 0.13 ha
 says which append has set each timer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from allsource.storage.model.entry import Place

@@ -14,8 +14,6 @@ There are two kinds of reaches, with different keys:
 Exports carry reaches. An import stores each one, of either kind, as a row with only a `cancelled` stamp.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b

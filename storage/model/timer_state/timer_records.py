@@ -27,8 +27,6 @@ A *key* is a short hash (`key_of`). A timer is identified in four ways:
     fingerprint   a hash of name, due time and stored id; its imported *copies* share it (rule 139)
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b

@@ -8,8 +8,6 @@ in two ways:
 * A *pause* is a `yield` within a step. The caller may do other work meanwhile, but must not change the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from typing import Any
 

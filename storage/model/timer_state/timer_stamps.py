@@ -14,8 +14,6 @@ every partition. An event counts as already delivered only if both its position 
 position alone is not enough, because a restore reuses positions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import lru_cache
 from hashlib import blake2b

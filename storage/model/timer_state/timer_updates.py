@@ -5,8 +5,6 @@ the newest timer of each name, under the `key_of` the name. A timer that loses i
 `former`. `HERE` stands for the place in the log that the new record will get.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple

@@ -5,8 +5,6 @@ always stored, and the append is rejected if the cores are too large. The other 
 They share the remaining room, and a record that exceeds its share is *abridged* to its newest digests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

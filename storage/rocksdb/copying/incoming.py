@@ -13,8 +13,6 @@ the sender's progress in scavenging: it starts again, like a replica that Raft h
 Only `discard` may run outside the store's writing thread.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections import deque
 from contextlib import suppress

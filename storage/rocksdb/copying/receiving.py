@@ -4,8 +4,6 @@ After each full table, the folder's `Progress` is replaced atomically. A receive
 continues from there, and removes all files that the progress does not list.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Sequence

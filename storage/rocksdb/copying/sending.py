@@ -4,8 +4,6 @@ An iterator yields only live values, so the erased bytes that the files may stil
 machine.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections.abc import Iterator

@@ -11,8 +11,6 @@ a write, which leaves a torn record or padding in its copy. Recovery ends there 
 The result is not durable, and is only fit to be opened read-only.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

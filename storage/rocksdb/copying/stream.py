@@ -11,8 +11,6 @@ A batch of the log has no keys, because they follow from the records. A batch of
 page holds it as a zstd frame.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Self
 
 import msgspec

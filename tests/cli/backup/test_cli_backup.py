@@ -1,7 +1,5 @@
 """`allsource backup`, and `allsource restore` from what it wrote, with nodes in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

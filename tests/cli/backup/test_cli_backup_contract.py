@@ -1,7 +1,5 @@
 """Tests each sentence of "Backups" in docs/guarantees.md."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Backups in a store that fails, archives and keeps versions as the vendors of S3 stores document it."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl

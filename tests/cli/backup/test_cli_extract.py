@@ -1,7 +1,5 @@
 """`allsource extract` and `undelete`, and the manual's recipe that brings deleted streams back."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Deletions wait for a backup, and a restore can end just before one."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """A config file whose certificates are created and inspected with the commands that a user would type."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`allsource certs` adds no import cost to other commands."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """`docs/operating/tls.md` can be followed: its commands are run in order."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """`allsource certs check` reports each problem with its remedy, and nothing else."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

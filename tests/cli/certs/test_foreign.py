@@ -1,7 +1,5 @@
 """`allsource certs check` works on certificates from an external CA, without any files of our own."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 

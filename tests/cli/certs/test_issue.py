@@ -1,7 +1,5 @@
 """Node certificates are accepted over a real connection, under Python's strictest verification."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

@@ -1,8 +1,6 @@
 """`allsource certs init`, `node` and `client`: the files that they create, and those that they leave
 alone."""
 
-from __future__ import annotations
-
 import os
 import stat
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """CA rotation: nodes accept each other at each step, and with the files of any two steps mixed."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from io import StringIO

@@ -1,7 +1,5 @@
 """`allsource groups` against a node, and its output."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

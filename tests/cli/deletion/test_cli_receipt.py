@@ -1,7 +1,5 @@
 """The receipt of an erasure, through the commands, Python and HTTP, against nodes in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

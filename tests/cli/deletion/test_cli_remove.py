@@ -1,7 +1,5 @@
 """`allsource delete`, `truncate` and `erase` against a real node, and the guide that describes them."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """`allsource scavenge` and its routes, against nodes in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The erasures and receipts of teams that share a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

@@ -1,7 +1,5 @@
 """Labels, conditions, checks and timers take effect through `allsource append` and both HTTP routes."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Timers on the command line: the listing, status, erasure, export, import and restore."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

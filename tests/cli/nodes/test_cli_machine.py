@@ -1,7 +1,5 @@
 """What `allsource node` runs for an entry with `processes`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

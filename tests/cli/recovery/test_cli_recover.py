@@ -1,7 +1,5 @@
 """`allsource unsafe-recover` reports what may be lost, then continues from this node's data."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import closing

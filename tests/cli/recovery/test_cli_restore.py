@@ -1,7 +1,5 @@
 """`allsource restore` creates a new cluster from checkpoints, completely or not at all."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Sequence

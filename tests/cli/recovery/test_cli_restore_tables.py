@@ -1,7 +1,5 @@
 """A large restore ingests tables from worker processes, and resumes after a crash at any step."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

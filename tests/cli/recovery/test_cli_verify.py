@@ -1,7 +1,5 @@
 """`allsource verify` passes an intact data directory and reports a corrupt one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

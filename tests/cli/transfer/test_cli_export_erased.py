@@ -1,7 +1,5 @@
 """A continued export loses the data that its store has erased, and stays an export."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """JSON with line breaks is readable in an export, and an import restores its bytes."""
 
-from __future__ import annotations
-
 import base64
 import json
 

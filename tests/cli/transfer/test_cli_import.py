@@ -1,7 +1,5 @@
 """`allsource import`, `export` and `append` with input as people save it, and with incomplete input."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

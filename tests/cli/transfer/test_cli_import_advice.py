@@ -1,7 +1,5 @@
 """What `import` tells its user: the fields of an input, and the progress."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

@@ -1,7 +1,5 @@
 """History is sent in chains of appends, and a failure in a chain stores nothing that follows it."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 from itertools import count

@@ -1,7 +1,5 @@
 """One test for each sentence of the import's contract in docs/guarantees.md."""
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 from uuid import UUID, uuid4

@@ -1,7 +1,5 @@
 """A deleted snapshot is not a loss, and no import brings it back."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource import NewEvent

@@ -1,7 +1,5 @@
 """Streaming JSON objects from a file or a pipe."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """The export format: events round-trip, and a truncated file is valid up to its last complete section."""
 
-from __future__ import annotations
-
 import io
 import json
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """An import stores every event once and in order, whatever the existing data and the batch size."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`allsource tail`, `export` and `import` against an in-process node."""
 
-from __future__ import annotations
-
 import errno
 import json
 from collections.abc import AsyncIterator

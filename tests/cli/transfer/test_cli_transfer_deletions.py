@@ -1,7 +1,5 @@
 """`export` and `import` keep the versions and the deletions of each stream."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

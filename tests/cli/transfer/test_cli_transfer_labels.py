@@ -1,7 +1,5 @@
 """`export`, `import` and `tail` keep the labels of events."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

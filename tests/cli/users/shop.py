@@ -1,7 +1,5 @@
 """Runs the commands that edit a users file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands that edit a users file preserve the rest of its text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

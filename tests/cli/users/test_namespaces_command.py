@@ -1,7 +1,5 @@
 """The commands that declare namespaces, and that grant, revoke and limit."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

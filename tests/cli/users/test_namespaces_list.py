@@ -1,7 +1,5 @@
 """What `namespaces list`, `status` and the metrics show of the namespaces."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """`allsource users` commands and their effect on the users file."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import stat

@@ -3,8 +3,6 @@
 The page's commands run in order, against a node that has these users.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,8 +1,6 @@
 """Consumer groups on each store: every event is handled, in stream order, while members join, leave and
 crash."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections import Counter

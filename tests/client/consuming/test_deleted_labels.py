@@ -1,7 +1,5 @@
 """An erasure by label finds no deleted event, so its receipt names the copies that may still hold one."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """Races between members of a consumer group: concurrent claims and partition assignment."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import subprocess

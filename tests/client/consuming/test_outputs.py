@@ -1,7 +1,5 @@
 """Events that a batch handler appends are stored once, regardless of batch boundaries."""
 
-from __future__ import annotations
-
 import random
 from datetime import timedelta
 from uuid import NAMESPACE_OID, uuid5

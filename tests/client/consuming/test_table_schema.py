@@ -1,7 +1,5 @@
 """Workers open their table together, and with a role that may not create it."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """A group's position, stored in the same transaction as its effects, in SQLite and in PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """File descriptors are divided so that the database and the peers always have their share."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.budgets.descriptors import (

@@ -1,7 +1,5 @@
 """The fair queue serves users round-robin, puts idle users first, and starves no one."""
 
-from __future__ import annotations
-
 from allsource.cluster.budgets.time_slices import FairQueue
 
 

@@ -1,7 +1,5 @@
 """Only a user who asks for more than the node can do has to wait, and never forever."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import count as numbers_from

@@ -1,7 +1,5 @@
 """Memory accounting bounds the total, and closes the connection with the largest buffer."""
 
-from __future__ import annotations
-
 from allsource.cluster.budgets.memory import MemoryAccount
 
 

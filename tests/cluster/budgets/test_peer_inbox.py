@@ -1,7 +1,5 @@
 """A peer's burst is processed in order over many loop iterations, with its socket paused meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The token bucket never grants more than its rate, whatever the pattern of requests."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

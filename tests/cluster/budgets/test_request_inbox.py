@@ -1,7 +1,5 @@
 """The request inbox limits a connection's requests in flight, and loses none."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from allsource.cluster.budgets.fair_share import FairShares

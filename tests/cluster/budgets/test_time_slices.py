@@ -1,7 +1,5 @@
 """Each loop iteration's budget is shared fairly, and adds no delay when no one is waiting."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Which connection is evicted when too many are unauthenticated."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

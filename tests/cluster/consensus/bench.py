@@ -1,7 +1,5 @@
 """A test bench for one Raft group, with a fake node, an in-memory log and a manual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.cluster.consensus.environment import ConsensusConfig, Environment

@@ -5,8 +5,6 @@ assigned replica unless it still has an older one, and released replicas are dro
 does the same under faults.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

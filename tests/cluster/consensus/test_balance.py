@@ -1,7 +1,5 @@
 """When a leader transfers its leadership, and which leaderships a node asks for (rule 36)."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.consensus.balance import (

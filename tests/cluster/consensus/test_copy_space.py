@@ -2,8 +2,6 @@
 
 tests/node/copying/test_copying_contract.py has the copies of tables, and what operators see."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A node's sends to followers have one budget per loop iteration, over all groups (rules 23 and 37)."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.consensus.messages import AppendReply

@@ -1,7 +1,5 @@
 """Gaps in replication: how a follower stores them, what a leader sends, and which are invalid (rule 43)."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.consensus.group import Group

@@ -1,7 +1,5 @@
 """A node sends heartbeats at the shortest interval that it or a peer has."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

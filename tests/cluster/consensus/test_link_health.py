@@ -1,7 +1,5 @@
 """Link health: echoes, the delays that they tolerate, and when a connection is renewed."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """`RaftLog` behaves like a plain list under any sequence of appends, truncations and writes."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Rule 56, with real cores. tests/node/copying/test_copying_contract.py has the copies of tables."""
 
-from __future__ import annotations
-
 from allsource.cluster.membership import changes
 from tests.cluster.consensus.mini_cluster import MiniCluster
 

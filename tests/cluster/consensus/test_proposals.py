@@ -1,7 +1,5 @@
 """Appends that are proposed together form one entry, with one index, one message and one size."""
 
-from __future__ import annotations
-
 from random import Random
 
 from allsource.cluster.consensus.environment import ConsensusConfig

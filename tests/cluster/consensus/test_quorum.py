@@ -1,7 +1,5 @@
 """Quorums: examples, and the property that any two majorities share a voter."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Linearizable reads: how they are confirmed, what they see, and when they must not be served."""
 
-from __future__ import annotations
-
 from allsource.cluster.consensus.messages import (
     AppendReply,
     GroupStatus,

@@ -1,7 +1,5 @@
 """Reassignment changes a partition's voters to those in the map, while appends continue."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

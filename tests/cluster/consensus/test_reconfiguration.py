@@ -1,7 +1,5 @@
 """Every membership change between small voter sets is safe, wherever it is interrupted."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from itertools import combinations, pairwise
 

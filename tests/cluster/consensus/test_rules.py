@@ -1,7 +1,5 @@
 """One group against RULES.md. Each test is named after the rule that it checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.consensus.environment import ConsensusConfig

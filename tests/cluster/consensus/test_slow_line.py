@@ -1,7 +1,5 @@
 """A follower that lags in all groups, on a link that is slower than the leader's disk."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 

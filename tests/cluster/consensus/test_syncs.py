@@ -1,7 +1,5 @@
 """The core measures its sync latency, which election timeouts must allow for (rule 13)."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.consensus.messages import Append, AppendReply

@@ -1,7 +1,5 @@
 """Replays the golden transcripts (see `transcript`). The core's output must match them exactly."""
 
-from __future__ import annotations
-
 import difflib
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 It must never raise `AssertionError`, which would let a peer end the process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -22,8 +22,6 @@ echoes are delivered but not shown. Every write is synced immediately, unless it
     log n1 / status                         show n1's log / the leaders, terms and commit indexes
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

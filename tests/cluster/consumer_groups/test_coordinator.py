@@ -1,7 +1,5 @@
 """The coordinator never assigns a partition that another member may hold, and eventually assigns all."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st

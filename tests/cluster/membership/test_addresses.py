@@ -1,7 +1,5 @@
 """Where a node looks for the members, and which address changes are rejected."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

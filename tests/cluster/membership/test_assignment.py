@@ -1,7 +1,5 @@
 """The guarantees of `assign`, on clusters that grow, shrink and lose members in any order."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Mapping

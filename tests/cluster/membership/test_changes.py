@@ -1,8 +1,6 @@
 """Changes of the cluster map: founding, growing, shrinking and repairing, in an operator's order of
 steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace as changed
 from pathlib import Path

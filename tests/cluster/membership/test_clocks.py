@@ -1,7 +1,5 @@
 """Events get the node's own time, unless a majority of clocks disagrees."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.membership.clocks import DIFFERENCE_MAX_US, FRESH_US, ClusterClock

@@ -1,7 +1,5 @@
 """Which new replicas arrive as tables, from which peers, and in which order."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.membership.cluster_map import ClusterMap, Member

@@ -1,7 +1,5 @@
 """Every step of a change of voters respects machines and zones, and no possible change stalls (rule 47)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from random import Random

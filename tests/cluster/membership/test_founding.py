@@ -1,7 +1,5 @@
 """The founding id, and what founders must agree on."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

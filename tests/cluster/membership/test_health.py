@@ -1,7 +1,5 @@
 """The states of nodes, partitions and the cluster. integration/console/test_states.py has real nodes."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import to_builtins
 

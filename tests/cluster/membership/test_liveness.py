@@ -1,7 +1,5 @@
 """The failure detector, tested with timelines in milliseconds."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

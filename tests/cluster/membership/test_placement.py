@@ -1,7 +1,5 @@
 """Placement is pure, so its guarantees are tested as properties on many clusters."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Replica names never repeat across a restore or a forced recovery."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

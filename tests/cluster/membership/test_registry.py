@@ -1,7 +1,5 @@
 """`NodeRegistry`: its public methods, agreement between registries, and its use of the cluster map."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

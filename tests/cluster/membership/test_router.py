@@ -1,7 +1,5 @@
 """`RequestRouter`: every routing decision, and its public methods."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Access tokens: parsing and authentication."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

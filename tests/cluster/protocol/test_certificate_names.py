@@ -1,7 +1,5 @@
 """Names of nodes and users in certificates."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.protocol.certificate_names import (

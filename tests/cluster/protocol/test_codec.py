@@ -1,7 +1,5 @@
 """Requests, results, messages and heartbeats survive a round trip, and invalid ones are rejected."""
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import fields
 from typing import get_args, get_type_hints

@@ -4,8 +4,6 @@ Every case closes at most its own connection. A well-behaved client stays connec
 response after each case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import resource

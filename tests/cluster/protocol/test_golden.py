@@ -4,8 +4,6 @@ A change here changes the protocol. `--rewrite-transcripts` regenerates the file
 with the same change in PROTOCOL.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which connections the handshake accepts and rejects, and why (rules 10 and 33)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

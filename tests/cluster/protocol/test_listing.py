@@ -1,7 +1,5 @@
 """The pages of many partitions are merged into one ordered list of streams."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The hand-written paths of `message_codec` agree with its table, on valid and on mutated messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

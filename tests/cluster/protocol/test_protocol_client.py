@@ -1,7 +1,5 @@
 """A client that follows PROTOCOL.md, and uses none of our protocol code, gets what the page says."""
 
-from __future__ import annotations
-
 import ast
 import hmac
 import itertools

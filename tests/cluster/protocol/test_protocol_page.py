@@ -1,7 +1,5 @@
 """The tables and numbers in PROTOCOL.md match the code."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The reconnect backoff, tested without a clock or a socket."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.protocol.frames import ProtocolError

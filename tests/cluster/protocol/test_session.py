@@ -1,7 +1,5 @@
 """Sessions without sockets: each side decodes what the other queues, and rejects everything else."""
 
-from __future__ import annotations
-
 import copy
 
 import msgpack

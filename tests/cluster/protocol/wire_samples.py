@@ -1,7 +1,5 @@
 """A sample of everything that goes over the wire, and a pair of connected sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from allsource.cluster.consensus.messages import (

@@ -1,7 +1,5 @@
 """A replica carries out each `Ready` in order, and returns the outcome without callbacks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients and peers connect over slow paths, and past the dead addresses of a name."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Commands and joining nodes reach HTTP ports over slow paths, and past dead addresses."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

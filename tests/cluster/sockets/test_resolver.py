@@ -1,7 +1,5 @@
 """Name lookups that are slow, hang or fail."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A link whose path was cut silently is up again soon after the path recovers, without waiting for TCP."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

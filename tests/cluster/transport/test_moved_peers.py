@@ -1,7 +1,5 @@
 """A link finds a peer at any of its candidate addresses."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import asynccontextmanager, closing
 

@@ -1,7 +1,5 @@
 """A native port that accepts both TLS and plaintext keeps its checks and its limits for both."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

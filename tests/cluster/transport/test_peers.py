@@ -1,7 +1,5 @@
 """Links to peers are redialled forever, and report a lost peer quickly."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

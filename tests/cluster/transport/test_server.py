@@ -1,7 +1,5 @@
 """The server's admission and backpressure. A bad connection harms only itself."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import socket

@@ -1,8 +1,6 @@
 """TLS between nodes: authentication by certificate, reloading, and limits on unauthenticated
 connections."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The TLS throttle delivers all data, and a flood of small records cannot block the loop."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

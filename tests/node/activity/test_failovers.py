@@ -1,7 +1,5 @@
 """When a time without writes begins and ends. Node a watches one partition, and times are milliseconds."""
 
-from __future__ import annotations
-
 from allsource.cluster.membership.liveness import DOWN, FailureDetector
 from allsource.cluster.membership.registry import NodeRegistry
 from allsource.node.activity.failovers import FailoverWatch, LeaderRecord, NodeRecord

@@ -1,7 +1,5 @@
 """Replica lag, from heartbeats of different ages."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.consensus.messages import GroupStatus

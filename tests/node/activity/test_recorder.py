@@ -1,7 +1,5 @@
 """Every member of an in-process cluster reports the activity of all, also over HTTP."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import jsonschema

@@ -1,7 +1,5 @@
 """When a disk or a link counts as slow, and what operators see of it."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cli.control.status import ClusterStatus, merge_statuses

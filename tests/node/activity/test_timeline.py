@@ -1,7 +1,5 @@
 """The timeline stays consistent when changes are backdated or dropped."""
 
-from __future__ import annotations
-
 from random import Random
 
 from allsource.node.activity.failovers import LeaderRecord, Timeline

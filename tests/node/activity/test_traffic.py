@@ -1,7 +1,5 @@
 """Samples describe one interval, and the history takes each peer's sample once."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -5,8 +5,6 @@ The matrix is written out, not derived from the authorization code. `test_matrix
 code, and checks that it covers everything that the real APIs accept.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """A client certificate authenticates as the user that it names, on both APIs of a node with TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import sys

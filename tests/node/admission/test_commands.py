@@ -1,7 +1,5 @@
 """Every kind of user runs every command that contacts a cluster, with its token, against a real node."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

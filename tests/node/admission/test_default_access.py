@@ -1,7 +1,5 @@
 """Who may use the HTTP API of a node, or of `allsource serve`, that has no users."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A restricted user lists and checks the part that its grants cover, with a token and a node's address."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import timedelta

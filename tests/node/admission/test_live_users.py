@@ -1,7 +1,5 @@
 """Users on a real node: what their grants allow, and how a changed users file revokes access at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Every kind of user sends every request to both APIs. Whatever is not granted is rejected."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

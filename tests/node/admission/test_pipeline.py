@@ -1,8 +1,6 @@
 """Requests queue for a slot before they reach the service, and release it afterwards. Deletions are
 audited whatever their outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

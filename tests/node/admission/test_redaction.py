@@ -1,7 +1,5 @@
 """Redaction: what responses hide from a user, namely system streams and the sizes of the data."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.protocol.requests import (

@@ -1,7 +1,5 @@
 """The transitional modes (`tls.mode`, `auth.anonymous`) on a real node, and what operators see of them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

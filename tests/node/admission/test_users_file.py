@@ -1,7 +1,5 @@
 """The users file: how it is parsed, and that all of its errors are reported together."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`UsersWatcher`: which users a node accepts while the users file changes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

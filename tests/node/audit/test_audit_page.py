@@ -1,7 +1,5 @@
 """`docs/operating/audit.md` shows the real output of its command, and states the real limits."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

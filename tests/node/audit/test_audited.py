@@ -1,7 +1,5 @@
 """`$audit` on real nodes: authorized users can read an action on one node from every node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path

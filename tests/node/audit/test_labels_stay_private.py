@@ -1,7 +1,5 @@
 """A label can be erased, so a node writes none to its log or its audit trail."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

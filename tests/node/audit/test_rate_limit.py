@@ -1,7 +1,5 @@
 """The rate limit on audit records: the burst, the sustained rate, and the resulting daily total."""
 
-from __future__ import annotations
-
 from allsource.node.audit.trail import AT_ONCE, EVERY_S, record_limiter
 
 DAY_S = 86_400

@@ -1,7 +1,5 @@
 """The content and the maximum size of an `$audit` event."""
 
-from __future__ import annotations
-
 import json
 
 from allsource.node.audit.trail import AuditRecord, fitting

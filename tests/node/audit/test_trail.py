@@ -1,7 +1,5 @@
 """`AuditTrail` appends records to `$audit`: no caller waits for it, and no record is dropped silently."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Mapping

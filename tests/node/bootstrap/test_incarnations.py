@@ -1,7 +1,5 @@
 """A node persists what it learns about its peers before acting on it, or exits."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

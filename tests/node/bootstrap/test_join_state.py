@@ -1,7 +1,5 @@
 """Which nodes may join and which are rejected. A node that has lost its Raft state must not vote."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`MemberFormats` allows a feature only when every member is known to store its records."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Wiped nodes and founders that disagree, tested with complete in-process nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import replace

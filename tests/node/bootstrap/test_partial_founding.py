@@ -1,7 +1,5 @@
 """A founding without some nodes: who may agree to it, and that an agreement alone founds nothing."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

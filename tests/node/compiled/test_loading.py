@@ -1,7 +1,5 @@
 """Which compiled build a process uses, if any, and the errors reported when compilation fails."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The lowered source that mypyc compiles. It is still Python, so these tests run it without a compiler."""
 
-from __future__ import annotations
-
 import ast
 import copy
 import re
@@ -14,7 +12,7 @@ from allsource.node.compiled import loading
 from allsource.node.compiled.lowering import lowered
 from allsource.node.compiled.modules import INTERPRETED, MODULES, OPEN
 
-HEAD = "from __future__ import annotations\n\n\n"
+HEAD = "\nimport os\n\n"
 
 
 def source_of(module: str) -> str:

@@ -1,7 +1,5 @@
 """Compares the compiled build with its Python source, each in a separate process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import import_module

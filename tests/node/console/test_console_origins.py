@@ -1,7 +1,5 @@
 """The API accepts cross-origin requests from the pages of the current members, and from no others."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import aiohttp

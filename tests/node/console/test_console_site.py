@@ -1,7 +1,5 @@
 """A node serves the console's files, and only those, with headers that confine the page."""
 
-from __future__ import annotations
-
 import pytest
 import structlog
 from aiohttp.test_utils import TestClient, TestServer

@@ -1,7 +1,5 @@
 """The console's source never parses text as markup, and refers to nothing outside the package."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

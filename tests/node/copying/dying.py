@@ -3,8 +3,6 @@
 The standard input has the pickled settings, the node's id, the function's name and N.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

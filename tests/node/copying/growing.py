@@ -1,7 +1,5 @@
 """A cluster whose last node gets a replica of every partition, as tables."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import replace

@@ -4,8 +4,6 @@ tests/storage/rocksdb/test_copying.py has the kinds of damage, and the rollback 
 tests/node/test_slow_syncs.py has the leaderships on a slow disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import shutil

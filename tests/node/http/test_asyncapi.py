@@ -1,7 +1,5 @@
 """`GET /v1/asyncapi.json` matches the messages that a subscription really sends."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """CloudEvents over the HTTP API: events round-trip unchanged, and retries are idempotent."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import AsyncIterator

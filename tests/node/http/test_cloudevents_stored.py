@@ -1,7 +1,5 @@
 """CloudEvents against what is already stored: redeliveries, and metadata from other writers."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

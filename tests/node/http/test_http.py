@@ -1,7 +1,5 @@
 """The routes of the HTTP API, over a real socket, against an in-memory service."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

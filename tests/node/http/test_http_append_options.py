@@ -1,7 +1,5 @@
 """Labels, conditions, checks and timers in the bodies of appends, in JSON and in msgpack."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from typing import Any

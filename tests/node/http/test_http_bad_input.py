@@ -1,7 +1,5 @@
 """Bad input to the HTTP API: each kind gets its documented error, and nothing reaches the service."""
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """`POST /v1/append/batch` treats each append as if it had come alone."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

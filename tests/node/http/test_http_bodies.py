@@ -1,7 +1,5 @@
 """Bodies that would exhaust memory (bombs), and bodies that two parsers could read differently."""
 
-from __future__ import annotations
-
 import json
 import struct
 from bisect import bisect_left

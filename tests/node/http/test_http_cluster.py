@@ -1,7 +1,5 @@
 """The routes that change the cluster's membership: signed, planned for one map version, and typed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Deletion over HTTP, what reads show afterwards, and access control and audit on both ports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A JSON append gives the same request or error whether its events become columns or are scanned."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

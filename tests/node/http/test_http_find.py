@@ -1,7 +1,5 @@
 """Reading and erasing by label on both ports of real nodes: formats, grants, audit and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

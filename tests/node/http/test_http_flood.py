@@ -2,8 +2,6 @@
 loop iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

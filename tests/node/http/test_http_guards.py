@@ -1,7 +1,5 @@
 """Web pages cannot use the API through a user's browser: checks of origin, host name and content type."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A subscription is never silent, and ends on a node that is cut off."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -4,8 +4,6 @@ Bad input costs at most its own connection, and the listener keeps serving. The 
 line, never a traceback, a body or a header.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The search for an event id finds every event that the caller may read, in bounded steps."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Queries within the limits that are too long for a URL."""
 
-from __future__ import annotations
-
 import json
 
 import aiohttp

@@ -1,7 +1,5 @@
 """`GET /v1/me` tells a caller what the node will let it do."""
 
-from __future__ import annotations
-
 import pytest
 import structlog
 from aiohttp.test_utils import TestClient, TestServer

@@ -1,7 +1,5 @@
 """Workers that are members of a consumer group over HTTP, on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

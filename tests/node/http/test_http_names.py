@@ -1,7 +1,5 @@
 """Names with characters that mean something in a URL."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from urllib.parse import quote, urljoin
 

@@ -1,7 +1,5 @@
 """`Accept` with its weights, and the character set of a request body."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Ordered reading over HTTP: pages of the whole store in both directions, and ordered subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import Any

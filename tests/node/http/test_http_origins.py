@@ -1,7 +1,5 @@
 """`http.allowed_origins`: the pages of these web applications can call the API, and no others."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

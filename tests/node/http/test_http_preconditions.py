@@ -1,7 +1,5 @@
 """Conditional writes, and the reads on which they can be based."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import aiohttp

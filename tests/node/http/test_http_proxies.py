@@ -1,7 +1,5 @@
 """Behind a reverse proxy: links work under a path prefix, and forwarding headers count only if trusted."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from urllib.parse import urljoin

@@ -1,7 +1,5 @@
 """The HTTP and error reference pages match the code exactly: routes, parameters, limits and codes."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Events and cursors that are rendered together equal those that are rendered one by one."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Every writing route behind a proxy that delivers each request twice."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The timeouts of an HTTP connection, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

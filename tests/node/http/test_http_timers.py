@@ -1,7 +1,5 @@
 """The routes that list pending timers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from typing import Any

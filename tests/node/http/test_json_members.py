@@ -1,7 +1,5 @@
 """`rawjson.members` splits an object without changing its values."""
 
-from __future__ import annotations
-
 import json
 
 from hypothesis import given

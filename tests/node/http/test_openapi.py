@@ -1,7 +1,5 @@
 """`GET /v1/openapi.json` matches the HTTP API: every route, parameter, limit and example."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 `integration/test_java.py` runs the generator, which takes too long for every change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

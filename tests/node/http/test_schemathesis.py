@@ -5,8 +5,6 @@ Forbidden requests must be rejected. Allowed requests must be accepted, except u
 cannot express (`UNTOLD`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

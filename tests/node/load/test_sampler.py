@@ -1,7 +1,5 @@
 """The estimates of the sampler, its cost, and the findings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """`allsource top` and its route, on nodes in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

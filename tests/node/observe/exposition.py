@@ -3,8 +3,6 @@
 `prometheus_client.parser` accepts much that they reject; `families_of` rejects what they reject.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

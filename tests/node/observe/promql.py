@@ -4,8 +4,6 @@ This is not a parser: it blanks out strings and classifies the remaining tokens 
 Expressions must put the grouping before its operand: `sum by (x) (...)`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Checks the alert rules against a node's real metrics, and against the manual."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

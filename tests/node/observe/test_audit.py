@@ -1,7 +1,5 @@
 """Which user actions are audited, and how often. Each audit log line is also stored as a record."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import structlog

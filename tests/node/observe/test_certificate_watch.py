@@ -1,7 +1,5 @@
 """A node announces the expiry of its certificate and of its CAs."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

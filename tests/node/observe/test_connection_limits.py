@@ -1,7 +1,5 @@
 """A node reports the connections that it refuses, and a store that it has created."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

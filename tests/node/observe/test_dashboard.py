@@ -1,7 +1,5 @@
 """Checks the Grafana dashboard against a node's real metrics, so that renaming a metric cannot break it."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

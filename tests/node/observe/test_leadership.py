@@ -1,7 +1,5 @@
 """Leadership changes are logged in order, with one line for many partitions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

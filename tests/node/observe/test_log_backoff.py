@@ -1,7 +1,5 @@
 """A lasting or flapping condition produces few log lines."""
 
-from __future__ import annotations
-
 from allsource.node.observe.log_backoff import LONGEST_US, RESET_AFTER_US, LogBackoff, Throttle
 
 SECOND = 1_000_000

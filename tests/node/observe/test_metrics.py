@@ -1,7 +1,5 @@
 """Metrics: the original API without its defects, with exact counts under concurrent threads."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable

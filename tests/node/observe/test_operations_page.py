@@ -1,7 +1,5 @@
 """Compares the manual's tables of metrics and exit statuses with the code."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

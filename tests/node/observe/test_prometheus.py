@@ -1,7 +1,5 @@
 """`/metrics` exposes the recorded metrics and the node's state in a format that Prometheus accepts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import SimpleNamespace

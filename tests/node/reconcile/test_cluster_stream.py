@@ -1,7 +1,5 @@
 """The stream of the cluster map: nodes append to it through any node, and users can only read it."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.membership import changes

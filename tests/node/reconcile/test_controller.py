@@ -1,7 +1,5 @@
 """The cluster map changes through appends with optimistic concurrency, and through automatic steps."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

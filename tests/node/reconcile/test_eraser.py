@@ -1,7 +1,5 @@
 """A replica is erased only after an intact one is known to exist."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """How a joining node reads the response to its join request."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

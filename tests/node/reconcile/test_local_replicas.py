@@ -1,7 +1,5 @@
 """A replica and its number change atomically, wherever the process crashes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from allsource.node.reconcile.local_replicas import LocalReplicas, founding_replicas

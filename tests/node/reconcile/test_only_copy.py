@@ -1,7 +1,5 @@
 """Complete nodes keep a replica that may be the last one, and replace it if an intact one exists."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """What a node does with a new version of the cluster map."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

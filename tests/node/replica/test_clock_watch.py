@@ -1,7 +1,5 @@
 """A wrong clock is reported in the log, the metrics and the status."""
 
-from __future__ import annotations
-
 import structlog
 
 from allsource.cli.control.status import ClusterStatus

@@ -1,7 +1,5 @@
 """The driver executes each `Ready` in order, acts on the outcomes, and sends nothing after an exception."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A node receives a heartbeat from every peer, so the cost of one must not grow with the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

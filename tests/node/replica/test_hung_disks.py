@@ -1,7 +1,5 @@
 """What a node and its peers report while one of its syncs does not return."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """How a serving node reports its peers and reacts to failures."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

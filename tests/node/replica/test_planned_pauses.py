@@ -1,7 +1,5 @@
 """When a node lets its storage pause the process."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -1,7 +1,5 @@
 """A corrupt record disables only its own partition, and only on one node (RULES.md rule 17)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The scavenger, in nodes with simulated links: when it runs, how far, and what it reports."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from uuid import uuid4

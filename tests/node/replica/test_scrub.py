@@ -1,7 +1,5 @@
 """The scrub reads all data within its rate limit, and has corrupt data replaced."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import closing

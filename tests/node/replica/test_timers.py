@@ -1,7 +1,5 @@
 """Timers in a cluster: wrong clocks, failover, a full disk, quotas and metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

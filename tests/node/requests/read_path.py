@@ -1,7 +1,5 @@
 """Test harness: a partition's log that the test writes directly, and the read path over it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Every field of an append counts toward a node's memory, needs its grant, and never reaches a node that
 would ignore it. A new field fails here until it has a row in `FIELDS`."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The write path over a fake consensus core: when each append is answered, and never too early."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

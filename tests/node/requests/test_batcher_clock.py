@@ -1,7 +1,5 @@
 """A leader dates an entry later than what its writers have seen, within a limit."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from allsource.storage.model.clock import AHEAD_MAX_US

@@ -1,7 +1,5 @@
 """On a slow disk, no request holds the event loop for long, and each has the result of a fast disk."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Conditions and checks at a leader: appends that are not written or committed yet, and long searches."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`RequestContext`: a request has one of exactly three outcomes, and every deadline is enforced."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

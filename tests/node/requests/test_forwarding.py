@@ -1,7 +1,5 @@
 """Requests forwarded to a peer: when they are withdrawn, and which responses reach the caller."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The write path agrees with the pure decision, however appends are spread over loop iterations."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Appends that are batched into one entry: each is decided, answered and rejected individually."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Listing a partition's streams, with statistics: committed data only, one bounded page at a time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

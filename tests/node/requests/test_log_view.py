@@ -2,8 +2,6 @@
 memory.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.protocol.requests import AppendRequest

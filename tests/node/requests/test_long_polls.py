@@ -1,7 +1,5 @@
 """Long polls: which events wake which reads, and when a waiting read is rejected."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

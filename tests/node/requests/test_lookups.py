@@ -1,7 +1,5 @@
 """A step fetches a bounded amount of entries, wherever the records of a request's streams lie."""
 
-from __future__ import annotations
-
 import json
 from itertools import chain
 from uuid import uuid4

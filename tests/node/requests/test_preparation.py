@@ -1,7 +1,5 @@
 """An append that changes many timers is decided over several turns, on a log that has not changed."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from itertools import count
 from unittest import mock

@@ -1,7 +1,5 @@
 """The ingest queue: each guarantee on its own, then under many threads."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Reads over a log that the test writes: which events are visible, and every form of pagination."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

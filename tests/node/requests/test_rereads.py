@@ -1,7 +1,5 @@
 """Reading a stream again returns the same page, and costs only as much as the new events."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from hypothesis import example, given

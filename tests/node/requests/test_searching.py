@@ -1,7 +1,5 @@
 """Reads by label in the read engine: bounded work, the committed index, scopes, and the merge's cursor."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest import mock
 

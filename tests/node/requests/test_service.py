@@ -1,7 +1,5 @@
 """Requests through a cluster of real members: served locally, forwarded, parked, rejected or unknown."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`ServiceRate`: the measured rate of a queue, which is trusted only while the node is saturated."""
 
-from __future__ import annotations
-
 from allsource.node.requests.queue import WINDOW_US, ServiceRate
 
 

@@ -1,7 +1,5 @@
 """A node whose database server is unavailable holds no request until its deadline."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.cluster.membership.registry import Readiness

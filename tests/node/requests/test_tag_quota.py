@@ -1,7 +1,5 @@
 """Tag quotas: the bytes that a user has stored under a tag are counted in the same log as the appends."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from allsource.node.observe import metrics as names

@@ -1,7 +1,5 @@
 """Test harness for a leader's write path, over a fake consensus core, one loop iteration at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

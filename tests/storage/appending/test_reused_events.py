@@ -1,7 +1,5 @@
 """A new `Timer` around a used event is a new setting, unless the call may be a retry."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest import mock
 

@@ -1,6 +1,7 @@
 """Derived blocking methods look like hand-written ones to people, tools and type checkers."""
 
 import inspect
+from annotationlib import Format
 from unittest import mock
 
 import pytest
@@ -23,7 +24,8 @@ def methods(cls):
 def test_each_method_has_a_name_a_docstring_and_the_parameters_of_the_original(blocking, original):
     for name, method in methods(blocking).items():
         signature = inspect.signature(method)
-        assert signature.parameters == inspect.signature(getattr(original, name)).parameters, name
+        own = inspect.signature(getattr(original, name), annotation_format=Format.STRING)
+        assert signature.parameters == own.parameters, name
         assert "Async" not in signature.return_annotation, name
         assert method.__name__ == name
         assert method.__doc__, name

@@ -1,7 +1,5 @@
 """Deletion and scavenging in memory and in RocksDB."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b85encode
 from contextlib import AsyncExitStack, suppress

@@ -12,8 +12,6 @@ A kill loses nothing that the operating system has buffered, so these tests cann
 To run a hundred rounds of each: `scripts/test --all tests/storage/embedded/test_embedded_kill.py -rP`
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

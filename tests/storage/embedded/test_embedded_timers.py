@@ -1,7 +1,5 @@
 """Timers in an embedded store: reopening, and the removal of their data from the files."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from random import Random

@@ -1,7 +1,5 @@
 """How an embedded store groups its appends into writes and syncs, and where it syncs and compresses."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Checkpoints of an open store are atomic and consistent, and contain every write before the call."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,8 +1,6 @@
 """Data directories: ownership, locking and the sync marker. A rejection gives advice and changes
 nothing."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

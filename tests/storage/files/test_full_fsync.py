@@ -1,7 +1,5 @@
 """F_FULLFSYNC on macOS, with a stand-in for the call. These tests prove nothing about real drives."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """What root writes into a service's directories stays readable for the service."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The conversion of single format-1 records. `tests/releases` has real stores in format 1."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 

@@ -1,7 +1,5 @@
 """The pure append decision over a log of dictionaries: the reference model for every backend."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from allsource.config.schema import Limits

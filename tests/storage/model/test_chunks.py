@@ -1,7 +1,5 @@
 """Chunks: splitting, packing, validation of untrusted chunks, and the bounded cost of a malicious one."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from random import Random

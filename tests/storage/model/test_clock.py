@@ -1,7 +1,5 @@
 """A writer's clock, and the timestamp that travels outside the tuple of a result."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 

@@ -1,8 +1,6 @@
 """The log record: its fields, detection of bit flips and truncation, and locating appends, parts and
 chunks."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from typing import Any

@@ -1,7 +1,5 @@
 """The error hierarchy: every error has a code and a `definite` flag, and survives serialization."""
 
-from __future__ import annotations
-
 import pickle
 import re
 

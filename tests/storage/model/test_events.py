@@ -1,7 +1,5 @@
 """Events with valid and malicious input. `test_chunks` covers how they are packed."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import uuid

@@ -1,7 +1,5 @@
 """Expected versions: keywords, numbers, and when each is met."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Where a forced log's new history starts, and how cursors carry histories."""
 
-from __future__ import annotations
-
 import base64
 
 import msgpack

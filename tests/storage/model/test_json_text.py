@@ -1,7 +1,5 @@
 """JSON text is validated strictly, and reformatting it (one line, ASCII) preserves its value."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 

@@ -1,7 +1,5 @@
 """Labels in a log record, and their validation in an append."""
 
-from __future__ import annotations
-
 import zlib
 
 import msgspec

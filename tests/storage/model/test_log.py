@@ -1,7 +1,5 @@
 """Compares `PartitionState` with a replay of the log's entries."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

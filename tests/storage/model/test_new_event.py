@@ -1,8 +1,6 @@
 """A new event is a tuple that is packed directly. Its id comes from a pool that never gives one out
 twice."""
 
-from __future__ import annotations
-
 import copy
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """Both msgpack libraries produce the same bytes."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Stream ids, and the hash that assigns them to partitions."""
 
-from __future__ import annotations
-
 import zlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Escaped text keeps its meaning and cannot control a terminal."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 

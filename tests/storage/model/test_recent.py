@@ -1,7 +1,5 @@
 """The bounded two-generation cache: which entries it keeps, evicts and never loses."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

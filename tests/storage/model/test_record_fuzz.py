@@ -4,8 +4,6 @@ A seeded mutator changes valid records: arbitrary bytes, header fields, values i
 and splices of two records. Most mutations get correct checksums, so that they reach the decoder.
 """
 
-from __future__ import annotations
-
 import struct
 import time
 import tracemalloc

@@ -1,7 +1,5 @@
 """`EventStream`: the aggregate's invariants, and the defects of the original that it must not have."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule

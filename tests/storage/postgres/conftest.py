@@ -1,8 +1,6 @@
 """Leaves most seeds of the randomized tests on PostgreSQL to `scripts/test --all`. A seed costs up to ten
 times as much as on the other backends, which run them all."""
 
-from __future__ import annotations
-
 import pytest
 
 SEEDS = 1

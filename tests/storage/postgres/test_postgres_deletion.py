@@ -1,7 +1,5 @@
 """Deletion in PostgreSQL beyond the contracts: the SQL tables and the schema's format."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A repository obeys the consumer groups that a client keeps in its tables."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 

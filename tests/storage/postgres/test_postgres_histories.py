@@ -1,7 +1,5 @@
 """A repository's readers after a failover, a restore or a crash of its database."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Opening a schema: together with others, with few privileges, and in unusual databases."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The in-memory layers above the database: what a truncation in one layer undoes in those below."""
 
-from __future__ import annotations
-
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.entry import Entry, Mark, Place
 from allsource.storage.model.index_rows import TAG_SLICES

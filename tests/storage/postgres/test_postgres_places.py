@@ -4,8 +4,6 @@ The in-memory layers and the database together must equal a replay of the log, w
 currently stored and whatever was truncated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

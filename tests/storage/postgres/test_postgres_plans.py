@@ -1,7 +1,5 @@
 """No lookup reads more pages as the tables grow, whatever the statistics were when it was planned."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from itertools import count, product

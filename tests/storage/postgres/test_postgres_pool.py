@@ -1,7 +1,5 @@
 """A repository's limits on its connections, and on the locks of a frozen process."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, suppress
 

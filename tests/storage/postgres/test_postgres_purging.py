@@ -1,7 +1,5 @@
 """After a purge, no file of the PostgreSQL server holds erased data, or the purge says why one may."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import asynccontextmanager, closing, suppress

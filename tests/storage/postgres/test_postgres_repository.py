@@ -1,7 +1,5 @@
 """`PostgresEventStreamRepository` against the contract, and against a server that misbehaves."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle

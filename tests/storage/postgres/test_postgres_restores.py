@@ -1,7 +1,5 @@
 """What timers and retention do after a change of one database's server (rule 132)."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,8 +1,6 @@
 """The schema: created once under concurrency, rejected if it is foreign, and queryable through its
 views."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

@@ -1,8 +1,6 @@
 """Sessions that end or go silent, servers that fail over, and poolers: for a node's storage and the
 repository."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Iterator

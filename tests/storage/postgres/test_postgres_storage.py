@@ -1,7 +1,5 @@
 """The nodes' PostgreSQL backend against the contract, and under failures specific to a database server."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

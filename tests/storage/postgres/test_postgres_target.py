@@ -1,7 +1,5 @@
 """Connection strings: both of libpq's forms, and what becomes of each parameter."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

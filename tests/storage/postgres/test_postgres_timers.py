@@ -1,7 +1,5 @@
 """Timers in a PostgreSQL repository that several processes have open."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """No event stops the query tables, or makes a query over them fail."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Stores data that a search of a store's files can find."""
 
-from __future__ import annotations
-
 from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.events import BINARY, NewEvent
 

@@ -1,7 +1,5 @@
 """A repository reads a checkpoint's committed events, and with `restore` makes a store of them."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

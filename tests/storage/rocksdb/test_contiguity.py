@@ -1,7 +1,5 @@
 """A log with a hole is not loaded, so its replica neither votes nor leads."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

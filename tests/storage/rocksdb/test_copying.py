@@ -1,7 +1,5 @@
 """A partition is copied as rows: exactly, across kills, and only if its indexes match its log."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor

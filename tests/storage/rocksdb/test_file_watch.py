@@ -1,7 +1,5 @@
 """An open store notices the loss of a file that it needs, and no other change."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing

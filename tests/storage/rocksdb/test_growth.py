@@ -1,7 +1,5 @@
 """The cost of a key does not grow with the number of keys. It is measured in bytes, not in time."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

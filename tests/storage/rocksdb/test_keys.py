@@ -1,7 +1,5 @@
 """RocksDB keys sort in logical order, and never collide."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A node writes the label rows of a large entry in steps, and no reader can tell."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import product

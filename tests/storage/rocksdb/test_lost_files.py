@@ -1,8 +1,6 @@
 """If any file of a data directory is lost or truncated, the store does not open, loses a partition
 detectably, or is unaffected."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import shutil

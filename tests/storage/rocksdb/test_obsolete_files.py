@@ -1,7 +1,5 @@
 """The inputs of a compaction leave the disk, although a point read was using them when it ended."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from time import monotonic
 

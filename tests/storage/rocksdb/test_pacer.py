@@ -1,7 +1,5 @@
 """An interrupted reader waits little in each attempt, and gets what it would get without a pacer."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The zeros ahead of the write-ahead log save growth of the file, and cost no record."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,8 +1,6 @@
 """A power cut keeps any subset of the unsynced pages of the write-ahead log, and the others read as zeros.
 Recovery must yield a prefix of the writes that includes every synced one."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A purge leaves scavenged data in no file, and in the background costs no more than it frees."""
 
-from __future__ import annotations
-
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A dropped partition frees its space in tables and in blob files."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 from contextlib import closing, suppress

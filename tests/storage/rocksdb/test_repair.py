@@ -1,7 +1,5 @@
 """A corrupt table file is removed while the store stays online."""
 
-from __future__ import annotations
-
 import gc
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The RocksDB backend against the contract, and under disk faults."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

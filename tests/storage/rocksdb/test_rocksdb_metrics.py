@@ -1,7 +1,5 @@
 """RocksDB metrics: every property exists, and reflects the writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random

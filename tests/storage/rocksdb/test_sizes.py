@@ -1,7 +1,5 @@
 """The size of a replica is that of a store that holds nothing else."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """A store leaves free the part of a shared disk at which an orchestrator evicts."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """One store's part of "Disk space" in docs/guarantees.md. The names begin with the rule's number."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 from dataclasses import replace

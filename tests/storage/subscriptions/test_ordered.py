@@ -1,7 +1,5 @@
 """`OrderedSubscription` over a fake feed: unavailable partitions, restores, idleness and closing."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

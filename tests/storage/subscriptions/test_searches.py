@@ -1,7 +1,5 @@
 """An erasure by label that is interrupted or overtaken, and the labels of an `Event`."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

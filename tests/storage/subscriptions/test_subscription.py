@@ -1,7 +1,5 @@
 """`Subscription` over a fake feed: errors, stale replicas, gaps and backpressure."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """`manage.py allsource_outbox`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured

@@ -1,7 +1,5 @@
 """The append decision, tested over a log of dictionaries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

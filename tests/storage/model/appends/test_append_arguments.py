@@ -1,7 +1,5 @@
 """Labels, conditions, checks and timers on their way from a caller's arguments into a request."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """How appends update tags and marks, and when those reject an append."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

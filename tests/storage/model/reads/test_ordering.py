@@ -1,7 +1,5 @@
 """`OrderedMerge` over a model of partitions with skewed clocks, slow commits and slow reads."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

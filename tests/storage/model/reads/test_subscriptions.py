@@ -1,7 +1,5 @@
 """What a span must cover, and cursors: a written cursor parses back, and other text is rejected."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Which facts prove a restore (rule 132)."""
 
-from __future__ import annotations
-
 import pytest
 
 from allsource.storage.model.recovery.restores import (

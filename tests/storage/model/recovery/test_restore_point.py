@@ -1,7 +1,5 @@
 """Where a restore ends the logs, and how far it rewinds consumer groups."""
 
-from __future__ import annotations
-
 from allsource.storage.model.entry import EVENTS, Append, Mark, NewAppend, make_entry
 from allsource.storage.model.recovery.restore_point import (
     MARGIN_US,

@@ -1,7 +1,5 @@
 """Verification reports every wrong, missing or extra index row, and records that are intact but invalid."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
