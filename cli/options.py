@@ -21,7 +21,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.times import TIME_FORMS, read_time
 
 if TYPE_CHECKING:
-    from allsource.storage.subscriptions.subscription import Start
+    from allsource.common.subscriptions.subscription import Start
 
 
 QUERY_WORDS = frozenset({"help", "info", "list", "ls", "show", "status"})

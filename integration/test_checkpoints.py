@@ -5,10 +5,10 @@ import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from allsource import open_repository
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.drill.history import ACKNOWLEDGED, History
 from allsource.node.replica.exit import EXIT_STORAGE
-from allsource.storage.repository import open_repository
 from integration.harness import Clusters, append_body, ask, end, faults, wait_for, written_to
 from tests.support.checkpoint_commands import allsource, copy_of
 from tests.support.store_names import after_store_names

@@ -72,7 +72,7 @@ def next_version(directory: Path) -> Path:
     package = directory / "later" / "allsource"
     caches = shutil.ignore_patterns("__pycache__")
     shutil.copytree(ROOT / "sdk", package, ignore=caches)
-    for folder in ("cli", "cluster", "config", "node", "storage"):
+    for folder in ("cli", "cluster", "common", "config", "node", "storage"):
         shutil.copytree(ROOT / folder, package / folder, ignore=caches)
     for name, source in later_sources().items():
         (package / name).write_text(source)

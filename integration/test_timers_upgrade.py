@@ -12,7 +12,7 @@ import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, NewEvent, Timer, TimerFired
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.outputs import batch_handler
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, wait_for
 from tests.releases.builds import FORMAT_4, RELEASE_0_12, build_of, upgrade
 from tests.support.checkpoint_commands import allsource
@@ -112,8 +112,8 @@ async def test_a_longer_batch_knows_the_timers_that_were_pending_at_the_upgrade(
         cluster,
         f"""
         from allsource.client import Event
-        from allsource.storage.appending.causes import HandlerCall
-        from allsource.storage.appending.outputs import batch_handler
+        from allsource.common.appending.causes import HandlerCall
+        from allsource.common.appending.outputs import batch_handler
 
         old = [Timer(name, DAY, NewEvent.json("Due", id=UUID(int=len(name)))) for name in {names}]
         with batch_handler(), HandlerCall("g", 0, [Event("in", 1, 0, 1, 1, bytes(16), "In", b"", b"", 0)]):

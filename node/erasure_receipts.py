@@ -28,6 +28,9 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.sockets.http import why_no_response
 from allsource.cluster.sockets.long_requests import while_alive
+from allsource.common.receipts.deleted_labels import is_confirmation
+from allsource.common.receipts.issuing import issue
+from allsource.common.receipts.read_models import Audience
 from allsource.node.admission.users import User, Users
 from allsource.node.checkpoints import ScavengeControl
 from allsource.node.peer_requests import PeerRequests
@@ -58,9 +61,6 @@ from allsource.storage.model.partition import CONTROL_STREAM
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.queries import marks_alone
 from allsource.storage.model.times import rfc3339
-from allsource.storage.receipts.deleted_labels import is_confirmation
-from allsource.storage.receipts.issuing import issue
-from allsource.storage.receipts.read_models import Audience
 
 _PATH = "/v1/scavenge"
 _REPLICAS = "replicas"

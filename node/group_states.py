@@ -13,12 +13,12 @@ from typing import Any, NamedTuple, cast
 
 from allsource.cluster.protocol.group_reads import GroupReads
 from allsource.cluster.protocol.requests import Request
+from allsource.common.groups.group_control import GroupControl, GroupState
+from allsource.common.groups.parked_index import ParkedIndex
+from allsource.common.groups.stuck import is_stuck
 from allsource.node.observe.prometheus import Sample
 from allsource.node.requests.internal import SubmitSystem, call
-from allsource.storage.groups.group_control import GroupControl, GroupState
 from allsource.storage.groups.group_records import newest_type
-from allsource.storage.groups.parked_index import ParkedIndex
-from allsource.storage.groups.stuck import is_stuck
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import group_exists, stream_of_group

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
-TOP_FOLDERS = ("cli", "cluster", "config", "node", "sdk", "storage")
+TOP_FOLDERS = ("cli", "cluster", "common", "config", "node", "sdk", "storage")
 """The top-level folders of the product. `sdk` is the package `allsource`, and the others are inside it."""
 
 

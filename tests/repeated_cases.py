@@ -31,7 +31,8 @@ COSTLY_S = 0.08
 """A cheaper case always runs."""
 
 _PRODUCT = tuple(
-    f"{LIST.parents[1] / name}/" for name in ("cli", "cluster", "config", "node", "sdk", "storage")
+    f"{LIST.parents[1] / name}/"
+    for name in ("cli", "cluster", "common", "config", "node", "sdk", "storage")
 )
 
 

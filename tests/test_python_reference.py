@@ -10,8 +10,8 @@ import pytest
 
 import allsource
 from allsource.client import BlockingClient, Client
+from allsource.repository.addresses import ADDRESSES
 from allsource.storage.model.errors import AllsourceError
-from allsource.storage.repository import ADDRESSES
 from scripts.generators import python_reference
 from scripts.generators.python_reference import INTERNAL, PAGE_OF, lookup, markdown
 from tests.examples import page

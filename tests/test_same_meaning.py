@@ -11,10 +11,10 @@ import aiohttp
 import pytest
 import structlog
 
+from allsource import EventStreamRepository, open_repository
 from allsource.client import Client, NewEvent
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import partition_of
-from allsource.storage.repository import EventStreamRepository, open_repository
 from tests.support.nodes import Nodes, settings_in
 
 pytestmark = pytest.mark.long

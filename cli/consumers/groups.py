@@ -37,11 +37,11 @@ from allsource.client import (
 from allsource.client.client import partition_count
 from allsource.client.consuming.log import LOG
 from allsource.client.group_names import group_names
+from allsource.common.groups.listing import COUNTING_S, standings_of, states_of
+from allsource.common.groups.pause_wait import unconfirmed_warning
+from allsource.common.groups.stuck import MAX_AGE_S
 from allsource.storage.groups.group_records import newest_type, subjects_of
-from allsource.storage.groups.listing import COUNTING_S, standings_of, states_of
 from allsource.storage.groups.partition_reads import PartitionReads, naming_own_partition
-from allsource.storage.groups.pause_wait import unconfirmed_warning
-from allsource.storage.groups.stuck import MAX_AGE_S
 from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.model.stream_names.groups import check_group, group_exists
 

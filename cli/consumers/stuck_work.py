@@ -6,7 +6,7 @@ import click
 
 from allsource.cli.output import note
 from allsource.client import GroupState
-from allsource.storage.groups.stuck import MAX_AGE_S, stuck_in
+from allsource.common.groups.stuck import MAX_AGE_S, stuck_in
 
 
 class GroupsStuck(click.ClickException):

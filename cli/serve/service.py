@@ -11,7 +11,6 @@ from functools import partial
 from time import monotonic, time_ns
 from typing import Any
 
-from allsource.client.arguments import ReadAllTimers
 from allsource.client.calls import Call
 from allsource.client.errors import ClientClosed
 from allsource.client.inflight import InflightLimit
@@ -59,6 +58,7 @@ from allsource.storage.model.partition import (
     tag_of,
 )
 from allsource.storage.model.reads.pages import Page
+from allsource.storage.model.requests import ReadAllTimers
 from allsource.storage.postgres.group_commit import SmallAppend
 from allsource.storage.postgres.scavenging import preview
 from allsource.storage.postgres.timers import MAY_FIRE

@@ -19,8 +19,8 @@ from allsource.cli.targets import Target, target_options
 from allsource.cli.users.files import users_files_of
 from allsource.client import AccessDenied, Client, GroupState, Unavailable
 from allsource.cluster.membership.status import NamespaceView
-from allsource.storage.groups.listing import COUNTING_S
-from allsource.storage.groups.stuck import is_stuck
+from allsource.common.groups.listing import COUNTING_S
+from allsource.common.groups.stuck import is_stuck
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.stream_names.namespaces import QUOTA_WARNING_PERCENT
 

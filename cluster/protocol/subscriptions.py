@@ -16,7 +16,7 @@ from allsource.storage.model.stream_names.prefixes import prefix_fields
 
 
 class ClusterFeed(ABC):
-    """The part of a `storage.subscriptions.Feed` that finds a place in a cluster's events. The feeds of the
+    """The part of a `common.subscriptions.Feed` that finds a place in a cluster's events. The feeds of the
     client and of the HTTP API differ only in how they send a read."""
 
     @abstractmethod

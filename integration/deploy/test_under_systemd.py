@@ -32,7 +32,7 @@ def disk(base: Path, tmp_path: Path) -> Path:
     """A system with allsource in /opt/allsource."""
     root = tmp_path / "root"
     run("cp", "-a", base / "system", root, timeout=1200)
-    for package in ("cli", "cluster", "config", "node", "sdk", "storage"):
+    for package in ("cli", "cluster", "common", "config", "node", "sdk", "storage"):
         shutil.copytree(
             ROOT / package, root / "src" / package, ignore=shutil.ignore_patterns("data", "built")
         )

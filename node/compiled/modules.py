@@ -37,12 +37,12 @@ _BY_FOLDER = {
     "node.observe": "histogram instruments metrics",
     "node.replica": "driver member",
     "node.requests": "context queue service",
-    "node.requests.read": "long_polls pages reads",
+    "node.requests.read": "long_polls reads",
     "node.requests.routing": "wait_queue",
     "node.requests.write": "batcher decider large_appends pending proposer run_clock validator",
     "storage.model": "chunks entry expected log packing partition recent",
     "storage.model.appends": "append append_results decision",
-    "storage.reading": "committed entries filters log_view reader runs",
+    "storage.reading": "answers committed entries filters log_view reader runs",
     "storage.rocksdb": "batch keys pressure written",
 }
 MODULES = frozenset(

@@ -13,6 +13,8 @@ from aiohttp import web
 from msgspec import Meta
 
 from allsource.cluster.protocol.requests import AppendResult, ReadTimers, TimersPage, until_of
+from allsource.common.subscriptions import searches
+from allsource.common.subscriptions.searches import LabelErasure
 from allsource.node.admission.users import User
 from allsource.node.http import responses, schemas, shapes
 from allsource.node.http.bodies import read_object
@@ -64,8 +66,6 @@ from allsource.storage.model.reads.finding import (
     Search,
 )
 from allsource.storage.model.timers import PendingTimer
-from allsource.storage.subscriptions import searches
-from allsource.storage.subscriptions.searches import LabelErasure
 
 ROUNDS_MAX = 32
 """The most rounds of requests for one page. A page that needs more ends early."""

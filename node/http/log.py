@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, until_of
 from allsource.cluster.protocol.subscriptions import read_of, span_of
+from allsource.common.subscriptions.ordered import OrderedSubscription
 from allsource.node.http import responses, shapes
 from allsource.node.http.callers import admission_of, caller_of
 from allsource.node.http.clock import advance_clock, clock_in
@@ -31,7 +32,6 @@ from allsource.storage.model.reads.subscriptions import (
     size_of,
     write_cursor,
 )
-from allsource.storage.subscriptions.ordered import OrderedSubscription
 
 BACKWARD_STEPS = 8
 """How often one backward request reads a partition at most."""

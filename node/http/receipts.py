@@ -12,7 +12,8 @@ from hashlib import blake2b
 
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, MarkState, ReadMark
 from allsource.node.http.identity import Identity
-from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.node.requests.internal import SubmitSystem, call
+from allsource.storage.concurrency.tasks import gather_all
 from allsource.storage.model.appends.receipts import RINGS, SLOTS, Receipt, ReceiptKey, key_reused
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (

@@ -67,7 +67,6 @@ from allsource.node.requests.background import Background
 from allsource.node.requests.context import AppendContext
 from allsource.node.requests.faults import FaultLog
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding, Peers
 from allsource.node.requests.routing.wait_queue import WaitQueue
@@ -90,6 +89,7 @@ from allsource.storage.model.log import PartitionState
 from allsource.storage.model.recovery.forced import RESTORED, start_history
 from allsource.storage.model.stream_names.namespaces import Namespaces
 from allsource.storage.pause_gate import pause_gate_of
+from allsource.storage.reading.answers import Pages
 from allsource.storage.reading.entries import RecentEntries
 
 WAITING_MAX = 8192

@@ -19,12 +19,12 @@ from allsource.node.replica.planned_pauses import PlannedPauses
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.replica.timers import Timers
-from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.retention.service import Retention
 from allsource.node.retention.snapshots import Snapshots
 from allsource.node.retention.stored_errors import StoredErrors
+from allsource.storage.reading.answers import Pages
 
 if TYPE_CHECKING:  # these need rocksdict
     from allsource.node.copying.arrivals import Arrivals

@@ -23,8 +23,9 @@ from allsource.cluster.shell.replica import Replica
 from allsource.config.schema import Limits
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
-from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.node.requests.internal import SubmitSystem, call
 from allsource.node.retention.suspension import Suspension
+from allsource.storage.concurrency.tasks import gather_all
 from allsource.storage.interface import Storage
 from allsource.storage.model.deletion.retention import SUSPENSION
 from allsource.storage.model.errors import (

@@ -5,8 +5,8 @@ Code that is not on the hot path awaits a `PendingResult` instead.
 """
 
 import asyncio
-from collections.abc import Awaitable, Iterable
-from typing import Protocol
+from collections.abc import Awaitable
+from typing import Any, Protocol
 
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.node.requests.context import Reply, RequestSource
@@ -74,6 +74,19 @@ async def call[T](submit: SubmitSystem, request: Request, kind: type[T]) -> T:
     return await pending.result(kind)
 
 
+class NodeEngine:
+    """The `Engine` of a node's own work. Its reads go to the partitions' leaders, unless they are local."""
+
+    reads_all_partitions = False
+
+    def __init__(self, submit: SubmitSystem, partition_count: int) -> None:
+        self._submit, self.partition_count = submit, partition_count
+
+    def submit(self, request: Request) -> Awaitable[Any]:
+        """See `call`."""
+        return call(self._submit, request, object)
+
+
 def within(submit: Submit, timeout_ms: int) -> SubmitSystem:
     """Adapt a listener's `submit` to `call`, with the caller's timeout and without `is_system`."""
     limit_ms = timeout_ms
@@ -89,13 +102,3 @@ def within(submit: Submit, timeout_ms: int) -> SubmitSystem:
         submit(request, timeout_ms=limit_ms, forwarded=forwarded, reply=reply)
 
     return timed
-
-
-async def gather_all[T](requests: Iterable[Awaitable[T]]) -> list[T]:
-    """Await the requests concurrently. Raises the first error, but only when all of them have ended."""
-    results = []
-    for outcome in await asyncio.gather(*requests, return_exceptions=True):
-        if isinstance(outcome, BaseException):
-            raise outcome
-        results.append(outcome)
-    return results

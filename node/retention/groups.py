@@ -2,7 +2,8 @@
 
 from allsource.cluster.protocol.requests import ListStreams, ReadStream, StreamPage, StreamsPage
 from allsource.node.admission.users import Users
-from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.node.requests.internal import SubmitSystem, call
+from allsource.storage.concurrency.tasks import gather_all
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.stream_names.group_filter import DEFINITIONS_MAX, Followed, followed_in

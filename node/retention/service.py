@@ -30,9 +30,10 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.admission.users import Users
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
-from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.node.requests.internal import SubmitSystem, call
 from allsource.node.retention.groups import KnownGroups, default_prefixes, existing_groups
 from allsource.node.retention.suspension import Suspension
+from allsource.storage.concurrency.tasks import gather_all
 from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
 from allsource.storage.model.appends.append import deletion_request

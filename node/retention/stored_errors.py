@@ -30,9 +30,10 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.shell.replica import Replica
 from allsource.node.requests.background import Background
-from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.node.requests.internal import SubmitSystem, call
 from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.retention.rounds import Rounds
+from allsource.storage.concurrency.tasks import gather_all
 from allsource.storage.groups.resolved_errors import ResolvedErrors
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX

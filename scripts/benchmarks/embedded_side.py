@@ -20,9 +20,9 @@ from statistics import quantiles
 from threading import Lock
 from typing import Any, NamedTuple
 
+from allsource import open_repository
 from allsource.cli.bench.events import Events
 from allsource.storage.model.events import new_event_id
-from allsource.storage.repository import open_repository
 
 STREAMS = 50
 """Each writer appends to this many streams in turn, with exact expected versions."""

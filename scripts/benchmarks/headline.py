@@ -21,11 +21,11 @@ from itertools import count, product
 from random import Random
 from typing import Any, NamedTuple
 
+from allsource import open_repository
 from allsource.cli.bench.events import Events
 from allsource.cli.numbers import percentile, show_ms, show_rate
 from allsource.cli.output import echo, markdown_table, note
 from allsource.client import Client
-from allsource.storage.repository import open_repository
 from scripts.benchmarks.shared import ONE_NODE, child, temporary, until_stopped
 
 QUERIED_STREAMS = 500

@@ -20,19 +20,19 @@ import msgspec
 
 from allsource.cli.output import echo_table, note
 from allsource.client import Client, Condition, Event, Mark, Match, NewEvent, StreamAppend, Timer
+from allsource.common.appending.causes import HandlerCall
+from allsource.common.appending.outputs import batch_handler
+from allsource.common.subscriptions.subscription import Subscription
 from allsource.config.admin_key import signed_headers
 from allsource.config.schema import Limits, NodeSettings, Settings
 from allsource.node.http.batches import APPENDS_MAX
 from allsource.node.http.bodies import body_bytes_max
 from allsource.node.http.groups.workers import MEMBERS_MAX
-from allsource.storage.appending.causes import HandlerCall
-from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.appends.append import MARKS_MAX, STREAMS_MAX
 from allsource.storage.model.deletion.deletions import RANGES_MAX
 from allsource.storage.model.deletion.retention import POLICIES_MAX, RetentionPolicy
 from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX
 from allsource.storage.model.timers import TIMERS_MAX
-from allsource.storage.subscriptions.subscription import Subscription
 from scripts.benchmarks.shared import ONE_NODE, temporary
 
 Request = tuple[str, Callable[[], Awaitable[object]]]

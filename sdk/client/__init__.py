@@ -52,7 +52,9 @@ from allsource.client.errors import (
 )
 from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import MarkState
-from allsource.storage.appending.contexts import context
+from allsource.common.appending.contexts import context
+from allsource.common.subscriptions.searches import LabelErasure
+from allsource.common.subscriptions.subscription import Batch, Subscription
 from allsource.storage.model.answers import (
     AppendedStream,
     AppendResult,
@@ -99,8 +101,6 @@ from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.timers import PendingTimer, Timer
-from allsource.storage.subscriptions.searches import LabelErasure
-from allsource.storage.subscriptions.subscription import Batch, Subscription
 
 if TYPE_CHECKING:
     from allsource.client.blocking import BlockingClient
@@ -119,8 +119,8 @@ if TYPE_CHECKING:
     from allsource.client.read_models.sqlalchemy_table import SqlAlchemyTable
     from allsource.client.read_models.tables import PostgresTable, SqliteTable
     from allsource.client.schedules import Schedule
+    from allsource.common.groups.stream_standing import StreamStanding
     from allsource.storage.groups.group_records import GroupFailure, GroupRetry
-    from allsource.storage.groups.stream_standing import StreamStanding
 
 _DEFERRED = {
     "allsource.client.blocking": ("BlockingClient",),
@@ -140,7 +140,7 @@ _DEFERRED = {
     "allsource.client.read_models.tables": ("PostgresTable", "SqliteTable"),
     "allsource.client.schedules": ("Schedule",),
     "allsource.storage.groups.group_records": ("GroupFailure", "GroupRetry"),
-    "allsource.storage.groups.stream_standing": ("StreamStanding",),
+    "allsource.common.groups.stream_standing": ("StreamStanding",),
 }
 """The modules that are loaded only when a program imports one of their names."""
 

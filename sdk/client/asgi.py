@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from allsource.storage.appending.contexts import CONTEXT, only, own_request
+from allsource.common.appending.contexts import CONTEXT, only, own_request
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest
 

@@ -31,7 +31,7 @@ WAIT_S = 30.0
 
 
 class ClientFeed(ClusterFeed):
-    """A `storage.subscriptions.Feed` over a cluster. `dispatcher` returns the client's dispatcher, and
+    """A `common.subscriptions.Feed` over a cluster. `dispatcher` returns the client's dispatcher, and
     raises `Unavailable` if the client is closed. `send` sends a read as the client's own calls do. `prefix`
     limits all reads to the subscribed streams, because the user may not be allowed to read others."""
 

@@ -13,11 +13,11 @@ from allsource.client.calls import Call
 from allsource.client.feed import ClientFeed
 from allsource.client.unpacking import checked, wanted_of
 from allsource.cluster.protocol.subscriptions import Page, span_of
+from allsource.common.subscriptions.ordered import OrderedSubscription
 from allsource.storage.model.events import BINARY, Event
 from allsource.storage.model.queries import checked_partition
 from allsource.storage.model.reads.pages import ChunkSlice, PartitionPage, ReadPartition
 from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
-from allsource.storage.subscriptions.ordered import OrderedSubscription
 
 _PACKED_MIN = 16
 """Slices with fewer events are unpacked at once."""

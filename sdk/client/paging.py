@@ -54,6 +54,7 @@ from allsource.storage.model.reads.pages import (
     start_of,
 )
 from allsource.storage.model.reads.whole import MemoryBound
+from allsource.storage.model.requests import total_of
 
 PAGE_EVENTS = 1000
 """The page size of the iterators, and of reads without a limit."""
@@ -308,7 +309,7 @@ async def partition_stats(start: Send, request: ReadStats) -> PartitionStats:
     while not pages or pages[-1].next_after:
         pages += await _pages(start, [request])
         request = request._replace(after=pages[-1].next_after)
-    return _total(request.partition, pages)
+    return total_of(request.partition, pages)
 
 
 async def _pages(start: Send, requests: Sequence[ListStreams | ReadStats]) -> list[Any]:
@@ -330,21 +331,6 @@ def _check_page(request: ListStreams | ReadStats, page: StreamsPage | StatsPage)
     advances = not page.next_after or page.next_after.encode() > request.after.encode()
     if page.partition != request.partition or not advances:
         raise UnreadableAnswer("a node answered with a page of streams that does not advance")
-
-
-def _total(partition: int, pages: Sequence[StatsPage]) -> PartitionStats:
-    streams = sum(page.stream_count for page in pages)
-    events = sum(page.total_events for page in pages)
-    some = [page for page in pages if page.stream_count]
-    return PartitionStats(
-        partition=partition,
-        stream_count=streams,
-        total_events=events,
-        avg_events_per_stream=events / streams if streams else 0.0,
-        max_events_per_stream=max((page.max_events_per_stream for page in some), default=0),
-        oldest_update_us=min((page.oldest_update_us for page in some), default=None),
-        newest_update_us=max((page.newest_update_us for page in some), default=None),
-    )
 
 
 def check_advance(low: int, high: int) -> None:

@@ -1,7 +1,7 @@
 """database: serves a client with a PostgreSQL address in its own process, without a node.
 
-The client builds the same requests as for a cluster. This package responds to them from the tables of the
-PostgreSQL repository, so commands, consumers and the relay do not know which store they use.
+The client builds the same requests as for a cluster. This package responds to them through the
+PostgreSQL engine, so commands, consumers and the relay do not know which store they use.
 
 Modules
     dispatch    passes a client's calls to the service's thread
@@ -9,11 +9,7 @@ Modules
     queues      shares a few connections among many calls
     batches     lets concurrent calls share a statement
     appends     orders appends, and batches the small ones
-    store       the repository, with the requests that it can serve itself
-    pages       pages of events
-    deleted_counts  the deleted events of a read by prefix
-    lag         the lag of a group
-    listings    the pages that only `export` and searches by id need, and timers
+    store       the engine, with its shared appends and its notifications
     long_polls  one polling loop for all subscriptions
     tails       the statement of that loop, and the pages that it serves
     hints       notifications that wake that loop in other processes

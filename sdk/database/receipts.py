@@ -5,6 +5,8 @@ from functools import partial
 
 from allsource.cluster.protocol.group_reads import GroupReads
 from allsource.cluster.protocol.requests import ReadReceipt
+from allsource.common.receipts.deleted_labels import MoveMark, is_confirmation
+from allsource.common.receipts.issuing import issue
 from allsource.database.queues import Tasks
 from allsource.database.store import Store
 from allsource.storage.model.deletion.erasure_receipt import (
@@ -17,8 +19,6 @@ from allsource.storage.model.deletion.erasure_receipt import (
 )
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.postgres.scavenging import confirmed_deletions, remaining_timers
-from allsource.storage.receipts.deleted_labels import MoveMark, is_confirmation
-from allsource.storage.receipts.issuing import issue
 
 _KIND = "database"
 

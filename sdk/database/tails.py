@@ -6,11 +6,11 @@ It covers only the usual case. Where events are missing, large or many, `pages` 
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from allsource.database.pages import packed
 from allsource.database.store import Store
 from allsource.storage.model.events import Event
 from allsource.storage.model.reads.pages import ChunkSlice, PartitionPage, ReadPartition
 from allsource.storage.postgres.moving import MAY_HAVE_MOVED
+from allsource.storage.postgres.pages import packed
 from allsource.storage.postgres.restores import on_same_tables
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of
 

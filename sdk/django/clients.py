@@ -12,10 +12,10 @@ from django.db.backends.base.creation import BaseDatabaseCreation
 from django.dispatch import receiver
 
 from allsource.client import BlockingClient, Client, InvalidRequest
+from allsource.common.blocking.lazy_thread import Attempt, LazyThread
 from allsource.django.conf import configured_options, isolated
 from allsource.django.connections import Connections
 from allsource.django.isolation import NoTestDatabase, current_names, is_test_run
-from allsource.storage.concurrency.lazy_thread import Attempt, LazyThread
 
 _shared: dict[str, BlockingClient] = {}
 """The client of `get_client`. `setdefault` stores it without a lock, which a fork could leave held."""

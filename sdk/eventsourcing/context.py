@@ -10,18 +10,17 @@ from uuid import UUID
 
 from eventsourcing.persistence import Notification, StoredEvent, Tracking
 
+from allsource.common.subscriptions.subscription import OnDeleted
 from allsource.eventsourcing.library import tracked
 from allsource.eventsourcing.mapping import notification, stored_event
 from allsource.eventsourcing.sequences import Range, Sequences, append_idempotently
-from allsource.storage.embedded.stream_repository import feed_of
+from allsource.repository.api import EventStreamRepository, feed_of
+from allsource.storage.embedded.feed import LocalFeed
 from allsource.storage.model.answers import Removals
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AccessDenied, MarkRefused, NotFound, StreamDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import deletions_stream, partition_of_tag
-from allsource.storage.repository import EventStreamRepository
-from allsource.storage.subscriptions.repository_feed import RepositoryFeed
-from allsource.storage.subscriptions.subscription import OnDeleted
 
 EVENTS = "events"
 """The purpose of the recorder of an application's events."""
@@ -191,7 +190,7 @@ class BoundedContext:
         source, position = tracked(tracking)
         if source not in self._announced:
             home, name = partition_of_tag(source, events.partition_count), self._name(source)
-            is_cluster = not isinstance(feed_of(events), RepositoryFeed)
+            is_cluster = not isinstance(feed_of(events), LocalFeed)
             if is_cluster and home != self.sequences.partition(events):
                 with suppress(MarkRefused):  # it is there already
                     await events.move_marks(home, [Mark(name, 1, 0)])

@@ -35,7 +35,7 @@ from allsource.eventsourcing.notification_ids import NotificationIds
 from allsource.eventsourcing.sequences import Sequences, append_idempotently
 from allsource.eventsourcing.sharing import Lease
 from allsource.eventsourcing.subscription import SequenceFetcher
-from allsource.storage.embedded.stream_repository import feed_of
+from allsource.repository.api import EventStreamRepository, feed_of
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event, NewEvent, new_event_id
@@ -43,7 +43,6 @@ from allsource.storage.model.json_text import json_of
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.reads.matching import matches
 from allsource.storage.model.reads.pages import TYPES_MAX
-from allsource.storage.repository import EventStreamRepository
 
 
 class AllsourceDCBRecorder(DCBRecorder):

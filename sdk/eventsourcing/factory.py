@@ -13,6 +13,7 @@ from eventsourcing.persistence import (
 )
 from eventsourcing.utils import Environment, resolve_topic
 
+from allsource.common.subscriptions.subscription import check_on_deleted
 from allsource.eventsourcing.async_recorders import AsyncAllsourceRecorder
 from allsource.eventsourcing.context import EVENTS, SNAPSHOTS
 from allsource.eventsourcing.dcb import AllsourceDCBRecorder
@@ -30,11 +31,10 @@ from allsource.eventsourcing.recorders import (
     AllsourceTrackingRecorder,
 )
 from allsource.eventsourcing.sharing import Lease
+from allsource.repository import open_repository
 from allsource.storage.model.answers import Removals
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import check_tag
-from allsource.storage.repository import open_repository
-from allsource.storage.subscriptions.subscription import check_on_deleted
 
 UNNAMED = "eventsourcing"
 """The context of a factory whose environment has no name."""

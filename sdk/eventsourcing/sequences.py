@@ -26,10 +26,12 @@ from typing import NamedTuple
 
 from eventsourcing.persistence import StoredEvent
 
+from allsource.common.subscriptions.losses import Losses
+from allsource.common.subscriptions.subscription import OnDeleted
 from allsource.eventsourcing.library import IntegrityError
 from allsource.eventsourcing.mapping import behind, new_event, versions_of
 from allsource.eventsourcing.notification_ids import NotificationIds
-from allsource.storage.embedded.stream_repository import feed_of, history_after
+from allsource.repository.api import EventStreamRepository, feed_of, history_after
 from allsource.storage.model.answers import AppendResult, Removals, StreamAppend, removals_of
 from allsource.storage.model.deletion.deletions import record_of
 from allsource.storage.model.entry import Mark
@@ -49,9 +51,6 @@ from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.stream_names.prefixes import Prefix
-from allsource.storage.repository import EventStreamRepository
-from allsource.storage.subscriptions.losses import Losses
-from allsource.storage.subscriptions.subscription import OnDeleted
 
 HEADS_MAX = 4096
 """The number of cached stream heads, in each of two generations."""

@@ -24,16 +24,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Concatenate, NamedTuple
 
+from allsource.common.subscriptions.subscription import OnDeleted
 from allsource.eventsourcing.library import OperationalError, translated
+from allsource.repository import EventStreamRepository, open_repository
+from allsource.repository.stores import RocksDBEventStreamRepository
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.concurrency.threads import current_owner, in_thread, start_thread
 from allsource.storage.model.errors import AllsourceError
-from allsource.storage.repository import (
-    EventStreamRepository,
-    RocksDBEventStreamRepository,
-    open_repository,
-)
-from allsource.storage.subscriptions.subscription import OnDeleted
 
 type Operation[**P, T] = Callable[Concatenate[EventStreamRepository, P], Coroutine[Any, Any, T]]
 """A call that is made in the repository's event loop."""
@@ -83,7 +80,7 @@ class _Shared:
                     thread.stop(lambda: _leave(repository))  # Ctrl-C may arrive just after it has opened
                     raise
                 if isinstance(repository, RocksDBEventStreamRepository):
-                    repository._mark_ids()
+                    repository._directory.mark_ids()
                 state.opened = _Opened(thread, repository)
             return state.opened
 

@@ -9,17 +9,16 @@ from typing import Self
 
 from eventsourcing.persistence import ApplicationRecorder, Notification, Subscription
 
+from allsource.common.subscriptions.subscription import Subscription as Following
 from allsource.eventsourcing.mapping import notification
 from allsource.eventsourcing.notification_ids import NotificationIds
 from allsource.eventsourcing.sequences import Sequences
 from allsource.eventsourcing.sharing import Lease
-from allsource.storage.embedded.stream_repository import feed_of
+from allsource.repository.api import EventStreamRepository, feed_of
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import current_history
 from allsource.storage.model.reads.subscriptions import write_cursor
-from allsource.storage.repository import EventStreamRepository
-from allsource.storage.subscriptions.subscription import Subscription as Following
 
 RETRY_S = 0.2
 """The delay before a request to an unavailable store is repeated."""

@@ -7,9 +7,9 @@ from typing import Any
 
 from allsource.client.consuming.outbox_wait import OutboxAppend
 from allsource.cluster.protocol.handshake_frames import WireLimits
+from allsource.common.appending.contexts import CONTEXT, check_decided
 from allsource.outbox import rows, schema
 from allsource.outbox.connections import execute, execute_async
-from allsource.storage.appending.contexts import CONTEXT, check_decided
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.appends.append import AppendRequest, check_append, partition_of_append
 from allsource.storage.model.appends.append_context import NO_CONTEXT, with_context

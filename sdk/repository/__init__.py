@@ -11,16 +11,19 @@ A program that uses only this API can move from an embedded store (`memory://`, 
 to a cluster (`allsource:`) by changing the address. Its calls take the arguments of a `Client`'s, and its
 reads return lists. Consumer groups need a `Client`.
 
-cluster   `ClusterRepository`, an `EventStreamRepository` over a cluster
-blocking  `BlockingRepository`, the synchronous form of any repository
-
-`allsource.storage` and `allsource.client` must not import each other, so they meet in this package.
-`allsource.storage.repository` loads it by name for an `allsource:` address.
+api             `EventStreamRepository`, a plain class over an engine
+engine          what it needs from that engine
+stores          the repositories in memory, on RocksDB and in PostgreSQL
+cluster         `ClusterRepository`, and its address
+cluster_engine  its engine, which is a client
+addresses       `open_repository`
+blocking        `BlockingRepository`, the synchronous form of any repository
 """
 
+from allsource.repository.addresses import open_repository
+from allsource.repository.api import EventStreamRepository
 from allsource.repository.blocking import BlockingRepository
 from allsource.repository.cluster import ClusterRepository
-from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.files.checkpoint import CheckpointExists, CheckpointFailed
 from allsource.storage.model.answers import ScavengeResult
 from allsource.storage.model.errors import (
@@ -34,7 +37,6 @@ from allsource.storage.model.errors import (
     StorageFault,
 )
 from allsource.storage.model.streams import EventStream
-from allsource.storage.repository import open_repository
 
 __all__ = [
     "BlockingRepository",

@@ -7,10 +7,10 @@ ones.
 from types import TracebackType
 
 from allsource.client.blocking import BlockingSubscription
-from allsource.storage.concurrency.forwarding import Blocking, blocking, in_loop, iterating, wrapping
+from allsource.common.blocking.forwarding import Blocking, blocking, in_loop, iterating, wrapping
+from allsource.repository.addresses import open_repository
+from allsource.repository.api import EventStreamRepository
 from allsource.storage.concurrency.loop_thread import LoopThread
-from allsource.storage.embedded.stream_repository import EventStreamRepository
-from allsource.storage.repository import open_repository
 
 _STALL_S = 120.0
 """How long a call waits for a blocked loop. An embedded store reads its disk in the loop."""

@@ -27,11 +27,11 @@ from allsource.client.consuming.catching_up import CatchUp
 from allsource.client.consuming.consumer import has_group
 from allsource.client.errors import EventNotHandled, HandlerFailed, WaitTimeout
 from allsource.client.schedules import Series
+from allsource.common.blocking.forwarding import Blocking, blocking
 from allsource.outbox import Relay
 from allsource.outbox.databases import database_of
 from allsource.outbox.held import check_none_held
 from allsource.outbox.schema import HELD, READY
-from allsource.storage.concurrency.forwarding import Blocking, blocking
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.errors import InvalidRequest
 from allsource.testing.clock import microseconds_of

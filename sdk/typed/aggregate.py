@@ -4,13 +4,13 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from msgspec import UNSET, UnsetType
 
+from allsource.common.subscriptions.subscription import OnDeleted, check_on_deleted
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest, WrongExpectedVersion
 from allsource.storage.model.expected import Expectation, is_met, parse_expected, show_expected
 from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.stream_names.snapshots import SNAPSHOT as SNAPSHOT
-from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 from allsource.typed.codecs import Codec
 from allsource.typed.commands import Key, Repeated
 from allsource.typed.loading import EVERY, Loader

@@ -18,7 +18,7 @@ from allsource.storage.model.labels import Condition
 
 if TYPE_CHECKING:  # a program imports only the one that it uses
     from allsource.client import Client
-    from allsource.storage.embedded.stream_repository import EventStreamRepository
+    from allsource.repository.api import EventStreamRepository
 
 type Base = "Client | EventStreamRepository"
 

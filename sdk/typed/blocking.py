@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, cast
 
 from msgspec import UNSET, UnsetType
 
-from allsource.storage.concurrency.forwarding import Blocking, parameters_of
+from allsource.common.blocking.forwarding import Blocking, parameters_of
+from allsource.common.subscriptions.subscription import OnDeleted
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Match
 from allsource.storage.model.reads.whole import ALL
-from allsource.storage.subscriptions.subscription import OnDeleted
 from allsource.typed.aggregate import Aggregate, Loaded
 from allsource.typed.codecs import Codec
 from allsource.typed.commands import Key

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from allsource.storage.appending.contexts import only
+from allsource.common.appending.contexts import only
 from allsource.storage.model.answers import Removals, StreamAppend
 from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event, NewEvent

@@ -8,7 +8,9 @@ from typing import Any, Literal, NamedTuple, Self, cast, overload
 
 from msgspec import UNSET, UnsetType
 
-from allsource.storage.appending.contexts import CONTEXT, check_decided, context
+from allsource.common.appending.contexts import CONTEXT, check_decided, context
+from allsource.common.subscriptions.loops import AsyncLoop
+from allsource.common.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
@@ -21,8 +23,6 @@ from allsource.storage.model.reads.matching import matches
 from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.reads.whole import ALL
 from allsource.storage.model.timers import Timer
-from allsource.storage.subscriptions.loops import AsyncLoop
-from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages, read_page
 from allsource.typed.commands import Key, KeyedCommand, Repeated
 from allsource.typed.equal_retries import as_stored

@@ -3,8 +3,6 @@
 Modules
     threads      OS threads and wake-ups that also work under gevent and after the main thread has returned
     loop_thread  `LoopThread`: the event loop behind every blocking API
-    lazy_thread  `LazyThread`: connects a blocking client at its first use in each process
-    forwarding   derives the methods of a blocking class from the asynchronous ones
     event_loop   uvloop where it is installed, and restarts of background tasks
     tasks        runs many requests with a bounded number in flight
     processes    worker processes, for a node and for commands

@@ -1,7 +1,7 @@
 """Runs many requests with a bounded number in flight."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 
 from allsource.storage.model.errors import AllsourceError
 
@@ -33,3 +33,13 @@ def has_ended_elsewhere(task: asyncio.Task[None]) -> bool:
     """Whether the task has ended with another event loop. One of the running loop may end in a shutdown."""
     loop = task.get_loop()
     return loop.is_closed() or (task.done() and loop is not asyncio.get_running_loop())
+
+
+async def gather_all[T](requests: Iterable[Awaitable[T]]) -> list[T]:
+    """Await the requests concurrently. Raises the first error, but only when all of them have ended."""
+    results = []
+    for outcome in await asyncio.gather(*requests, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        results.append(outcome)
+    return results

@@ -12,7 +12,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.reads import ordering
 from allsource.storage.model.reads.pages import PageRead, ReadPartition, ReadStream
 from allsource.storage.model.reads.subscriptions import EventSource, Span
-from allsource.storage.subscriptions.ordered import Read
+from allsource.storage.ordered_reader import Read
 
 type Fetch = Callable[[PageRead], Awaitable[list[Event]]]
 """Returns a page, which is shorter than the read's limit only at the end."""

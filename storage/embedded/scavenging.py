@@ -38,7 +38,7 @@ from allsource.storage.model.deletion.retention import Policies
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.recovery.restores import WAITING, WaitingPolicies
-from allsource.storage.snapshot_removal import PROGRESS_KEY
+from allsource.storage.upkeep.snapshots import PROGRESS_KEY
 
 DEDUPLICATION_WINDOW_S = 86_400.0
 """For how long after a deletion a retried append of the deleted events is recognized, by default."""

@@ -4,7 +4,7 @@ Modules
     format1            converts the log records and metadata values of log format 1 (pure)
     format1_directory  rebuilds a RocksDB directory of log format 1; `RocksStorage` calls it
     format1_schema     alters a PostgreSQL schema of log format 1; `postgres.migrate` calls it
-    undated            dates the entries that have the timestamp 0; `storage.repository` calls it
+    undated            dates the entries that have the timestamp 0; `local_stores` calls it
     progress           logs how far a migration is
 
 What each release stored differently

@@ -13,10 +13,15 @@ Shared modules
     planner_statistics  keeps the content of events out of the planner's statistics
     lookups        conditions whose cost does not depend on the planner's statistics
 
-Modules of the repository
-    repository     `PostgresEventStreamRepository`, which many processes can share
+Modules of the engine
+    engine         `PostgresEngine`, whose store many processes can share
     appending      one append as one transaction
-    reading        the ranges and filters of reads, which the client shares
+    reading        the ranges and filters of reads
+    pages          pages of events
+    page_source    what they use of the engine
+    deleted_counts  the deleted events of a read by prefix
+    lag            the lag of a group
+    listings       the pages that only `export` and searches by id need, and timers
     searching      reads by label
     group_commit   the small appends of many callers as one statement
     scavenging     applies retention, forgets the ids of deleted events, and purges
@@ -52,7 +57,7 @@ An example to paste into ``python -m asyncio``. It appends an event and queries 
     import asyncpg
 
     from allsource.storage.model.events import NewEvent
-    from allsource.storage.repository import open_repository
+    from allsource import open_repository
 
     url = "postgresql://user:password@localhost/shop"
     async with open_repository(url) as events:  # creates or upgrades the schema `allsource`

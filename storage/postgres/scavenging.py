@@ -48,7 +48,7 @@ from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.reading import LAST_POSITION
 from allsource.storage.postgres.stored_errors import UNPURGED, StoredErrors
 from allsource.storage.postgres.target import Target
-from allsource.storage.snapshot_removal import PROGRESS_KEY
+from allsource.storage.upkeep.snapshots import PROGRESS_KEY
 
 TRUNCATED_AT_ONCE = 20_000
 """The most events that retention deletes in one transaction, which holds the partition's lock."""

@@ -5,6 +5,7 @@ deleted ones. The caller decides up to which log index a read may see.
 
 Modules
     reader        `LogReader`: builds the page for each kind of read, and lists streams
+    answers       `Pages`: the result of every request that reads a log
     continuation  carries an unfinished page to the next loop iteration
     runs          collects a page's events from chunks, within the page's limits
     filters       selects parts of entries by event type and stream prefix

@@ -11,6 +11,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from allsource import RocksDBEventStreamRepository, open_repository
 from allsource.cli.certs.command import certs
 from allsource.cli.certs.files import read_certificates
 from allsource.cli.control.scratch import copy_config
@@ -23,7 +24,6 @@ from allsource.config.load import ConfigFault, load_settings
 from allsource.node.admission.file import read_users, users_in
 from allsource.node.admission.users import User
 from allsource.repository.cluster import read_cluster_address
-from allsource.storage.repository import RocksDBEventStreamRepository, open_repository
 
 CONFIG = """\
 cluster_name: demo

@@ -65,7 +65,7 @@ PROGRAM = """
 import asyncio, os, sys
 from allsource.cli.app import run
 from allsource.storage.model.errors import StorageFault
-from allsource.storage.repository import RocksDBEventStreamRepository
+from allsource import RocksDBEventStreamRepository
 
 async def as_repository():
     async with RocksDBEventStreamRepository(sys.argv[1]) as events:

@@ -10,7 +10,7 @@ from fastapi import BackgroundTasks, Depends, FastAPI, Request
 from fastapi.responses import Response, StreamingResponse
 
 from allsource import ContextMiddleware, InvalidRequest, context
-from allsource.storage.appending.contexts import CONTEXT, check_decided
+from allsource.common.appending.contexts import CONTEXT, check_decided
 
 
 def labels():

@@ -16,7 +16,7 @@ from allsource.client import (
     NewEvent,
     Unavailable,
 )
-from allsource.storage.concurrency.lazy_thread import Attempt, LazyThread
+from allsource.common.blocking.lazy_thread import Attempt, LazyThread
 from allsource.testing.node import MemoryNode
 from tests.support.stores import new_store
 from tests.waiting import DEADLINE_S

@@ -10,9 +10,9 @@ import pytest
 
 from allsource import NewEvent, Timer, open_repository
 from allsource.client import Client, ErasureIncomplete, MarkRefused, OutcomeUnknown, Unavailable
+from allsource.common.subscriptions.searches import record_erasure
 from allsource.storage.model.appends.priority import Priority, priority_of
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
-from allsource.storage.subscriptions.searches import record_erasure
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.waiting import DEADLINE_S

@@ -8,7 +8,6 @@ import pytest
 
 from allsource.client import Client, InvalidRequest, NewEvent
 from allsource.storage.model.partition import partition_of
-from allsource.storage.subscriptions import ordered
 from tests.storage.ordering_contract import numbers_in, take
 from tests.support.followers import Follower
 from tests.support.nodes import Nodes, settings_in
@@ -20,7 +19,7 @@ pytestmark = pytest.mark.long
 async def test_readers_wait_for_a_stopped_node_and_then_continue(
     tmp_path: Path, monkeypatch, caplog
 ) -> None:
-    monkeypatch.setattr(ordered, "LATE_S", 0.05)
+    monkeypatch.setattr("allsource.storage.ordered_reader.LATE_S", 0.05)
     nodes = Nodes(settings_in(tmp_path, 3, partitions=3, replication_factor=1, durability="os"))
     await nodes.start()
     try:

@@ -23,7 +23,7 @@ from allsource.storage.model.deletion.deleted_parts import DeletedPart, Remember
 from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.times import as_microseconds
-from allsource.storage.postgres import repository
+from allsource.storage.postgres.engine import PostgresEngine
 from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes
 from allsource.worker.metrics import WorkerMetrics
@@ -57,7 +57,7 @@ def clock(monkeypatch):
 
     monkeypatch.setattr("allsource.testing.clock._program_us", clock.now_us)
     monkeypatch.setattr(assembly, "wall_us", clock.now_us)
-    monkeypatch.setattr(repository.PostgresEventStreamRepository, "_server_us", server_us)
+    monkeypatch.setattr(PostgresEngine, "_server_us", server_us)
     return clock
 
 

@@ -11,7 +11,7 @@ import structlog
 
 from allsource.client import Client, Event, NewEvent
 from allsource.client import feed as following
-from allsource.storage.subscriptions.subscription import Subscription
+from allsource.common.subscriptions.subscription import Subscription
 from tests.support.nodes import Nodes, settings_in
 
 pytestmark = pytest.mark.long

@@ -21,9 +21,9 @@ from allsource.client import (
     paging,
 )
 from allsource.cluster.protocol.requests import AppendRequest
+from allsource.common.subscriptions import searches
 from allsource.storage.model.chunks import PLAIN, ZSTD, unpack_chunk
 from allsource.storage.model.partition import partition_of, partition_of_tag
-from allsource.storage.subscriptions import searches
 from tests.client.fake_node import SECRET, FakeCluster
 from tests.support.refusals import refuse_with, swallow
 from tests.waiting import until

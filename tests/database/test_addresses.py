@@ -4,14 +4,20 @@ import pytest
 from pydantic import PostgresDsn
 from sqlalchemy import make_url
 
-from allsource import Client, ConnectionRefused, InvalidRequest, PsycopgTable, SqlAlchemyTable
+from allsource import (
+    Client,
+    ConnectionRefused,
+    InvalidRequest,
+    PostgresEventStreamRepository,
+    PsycopgTable,
+    SqlAlchemyTable,
+    open_repository,
+)
 from allsource.client.arguments import database_of
 from allsource.database.store import Store
 from allsource.outbox import databases
 from allsource.storage.model.errors import StorageFault
-from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.target import node_target, with_schema
-from allsource.storage.repository import open_repository
 from tests.support.postgres import sql
 
 URL = "postgresql://ada:hunter2@127.0.0.1/shop"

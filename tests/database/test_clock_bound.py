@@ -4,9 +4,9 @@ import asyncio
 from datetime import timedelta
 from time import time_ns
 
-from allsource import Client, NewEvent, RetentionPolicy, Timer
+from allsource import Client, NewEvent, PostgresEventStreamRepository, RetentionPolicy, Timer
 from allsource.database.store import Store
-from allsource.storage.postgres import repository
+from allsource.storage.postgres import engine
 from tests.waiting import DEADLINE_S
 
 
@@ -18,7 +18,7 @@ async def test_a_fast_clock_postdates_nothing_and_expires_nothing(postgres_url, 
     async with Store(postgres_url) as store:
         await store.append("log-1", NewEvent.json("Line"))
         await store.set_retention([RetentionPolicy("log-", max_age="1h")])
-        monkeypatch.setattr(repository, "time_ns", tomorrow_ns)
+        monkeypatch.setattr(engine, "time_ns", tomorrow_ns)
         assert (await store.scavenge()).expired_events == 0
         for timers in ([], [Timer("t", timedelta(hours=1), NewEvent.json("Due"))]):
             appended = await store.append("order-1", NewEvent.json("Placed"), timers=timers)
@@ -28,9 +28,7 @@ async def test_a_fast_clock_postdates_nothing_and_expires_nothing(postgres_url, 
 
 
 async def test_a_stored_time_in_the_future_stays_in_its_partition(postgres_url):
-    unbounded = repository.PostgresEventStreamRepository(
-        postgres_url, clock_us=lambda: tomorrow_ns() // 1000
-    )
+    unbounded = PostgresEventStreamRepository(postgres_url, clock_us=lambda: tomorrow_ns() // 1000)
     async with unbounded, Client(postgres_url, timeout_s=60) as client:
         postdated = await unbounded.append("a", NewEvent.json("T"))
         await client.read_stream("a")

@@ -5,10 +5,10 @@ import pytest
 from allsource import Client, NewEvent
 from allsource.client.client import without_maintenance
 from allsource.cluster.protocol.requests import ReadLag
-from allsource.database import lag
 from allsource.database.store import Store
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
+from allsource.storage.postgres import lag
 
 pytestmark = pytest.mark.postgres
 

@@ -23,8 +23,8 @@ from allsource.storage.groups.group_records import newest_type
 from allsource.storage.model.partition import partition_of
 from allsource.storage.postgres import liveness, lock_waits
 from allsource.storage.postgres.driver import connect
+from allsource.storage.postgres.engine import PostgresEngine
 from allsource.storage.postgres.group_commit import ROWS_MAX
-from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.target import parse_target
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running
@@ -50,7 +50,7 @@ def event():
 
 @pytest.fixture(autouse=True)
 def only_isolation_ends_a_wait(monkeypatch):
-    defaults = PostgresEventStreamRepository.__init__.__kwdefaults__
+    defaults = PostgresEngine.__init__.__kwdefaults__
     monkeypatch.setitem(defaults, "statement_timeout_s", NEVER_S)
     monkeypatch.setattr(Store, "_frozen_s", NEVER_S)
     monkeypatch.setattr(heartbeats, "SHARED_S", NEVER_S)

@@ -11,12 +11,12 @@ from random import Random
 import pytest
 
 from allsource.client import AllsourceError, Client, Mark, Match, NewEvent, Timer
-from allsource.database import pages
 from allsource.database.store import Store
 from allsource.storage.model.answers import removals_of
 from allsource.storage.model.appends.append import may_change_timers
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.storage.postgres import pages
 from allsource.testing.node import MemoryNode
 from tests.seeds import draw_seed
 from tests.support.samples import slow_after

@@ -4,11 +4,10 @@ import asyncio
 
 import pytest
 
-from allsource import Client, NewEvent, RetentionPolicy
+from allsource import Client, NewEvent, RetentionPolicy, open_repository
 from allsource.database.store import Store
 from allsource.storage.model.partition import POLICY_STREAM
 from allsource.storage.postgres.target import parse_target
-from allsource.storage.repository import open_repository
 
 
 def keeping(count):

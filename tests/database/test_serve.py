@@ -13,11 +13,10 @@ from allsource.cli.serve import status
 from allsource.client.client import without_maintenance
 from allsource.cluster.protocol.requests import FindEvents, FoundPage
 from allsource.config.schema import Limits
-from allsource.database import listings
 from allsource.node import group_states
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.finding import Scope
-from allsource.storage.postgres import searching
+from allsource.storage.postgres import listings, searching
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.moving import Move, replace_move
 from allsource.storage.postgres.target import parse_target

@@ -32,12 +32,13 @@ from allsource.client.arguments import database_of
 from allsource.client.client import without_maintenance
 from allsource.client.paging import abandon
 from allsource.cluster.protocol import requests
-from allsource.database import listings, long_polls, pages, service
+from allsource.database import long_polls, service
 from allsource.database.store import Store
 from allsource.outbox import include_name
 from allsource.repository import open_repository
 from allsource.storage.model.errors import Overloaded, StorageFault
 from allsource.storage.model.partition import partition_of
+from allsource.storage.postgres import listings, pages
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.migrate import take_turn
 from allsource.storage.postgres.pool import Pool

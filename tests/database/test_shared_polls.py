@@ -10,9 +10,10 @@ import pytest
 from allsource.client import Client, NewEvent
 from allsource.client.client import without_maintenance
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream
-from allsource.database import heartbeats, long_polls, pages, tails
+from allsource.database import heartbeats, long_polls, tails
 from allsource.database.store import Store
 from allsource.storage.model.partition import partition_of
+from allsource.storage.postgres import pages
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.target import parse_target
 from tests.seeds import draw_seed

@@ -55,21 +55,21 @@ async def test_short_first_pages_lose_no_event(client, postgres_url, monkeypatch
 async def test_different_searches_of_one_batch_get_their_own_pages(client, postgres_url):
     reads = [FindEvents(each, (label,)) for label in STREAMS[:2] for each in range(PARTITION_COUNT)]
     async with Store(postgres_url, maintains=False) as store:
-        assert await store.search(*reads) == [(await store.search(read))[0] for read in reads]
+        assert await store.search(reads) == [(await store.search(read))[0] for read in reads]
 
 
 async def test_a_search_that_is_stuck_or_fails_does_not_affect_another(client, monkeypatch):
     begun, may_fail = [], []
-    search = Store.search
+    search = Store.search_each
 
-    async def stick(store, *reads):
+    async def stick(store, reads):
         if any(read.labels == ("order-0",) for read in reads):
             begun.append(True)
             await until(lambda: may_fail)
             raise StorageFault("broken")
         return await search(store, *reads)
 
-    monkeypatch.setattr(Store, "search", stick)
+    monkeypatch.setattr(Store, "search_each", stick)
     stuck = asyncio.create_task(found(client, "order-0"))
     await until(lambda: begun)
     assert len(await found(client, "order-1")) == 3

@@ -14,7 +14,7 @@ from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.client import NewEvent
 from allsource.config.schema import Limits
 from allsource.config.server import ServerSettings
-from allsource.storage.postgres import repository
+from allsource.storage.postgres import engine
 from tests.lifecycle import batches, oracle, steps
 from tests.lifecycle.cluster import PARTITIONS, TIMEOUT_S, Cluster, WatchedClient
 from tests.lifecycle.machines import Clocks
@@ -68,8 +68,8 @@ def adjust_databases(patches: pytest.MonkeyPatch, clocks: Clocks) -> None:
         return clocks.now_us()
 
     set_partition_count(patches, PARTITIONS)
-    patches.setattr(repository.PostgresEventStreamRepository, "_server_us", server_us)
-    for module in (commands, repository):
+    patches.setattr(engine.PostgresEngine, "_server_us", server_us)
+    for module in (commands, engine):
         patches.setattr(module, "time_ns", lambda: clocks.now_us() * 1000)
     patches.setattr("allsource.storage.embedded.firing.POLL_S", 0.1)
     patches.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.1)

@@ -97,7 +97,7 @@ MUTANTS = {
         "a member of search ends with HandlerFailed",
     ),
     "lag-counts-deleted-events": Mutant(
-        "storage.groups.group_control.GroupPartition.lag",
+        "common.groups.group_control.GroupPartition.lag",
         property(lambda self: self.newest - self.position),
         "start_member('mailer', 'all'); stop_member('mailer', False); append('log-1', 3);"
         " truncate('log-1', 1)",
@@ -153,7 +153,7 @@ MUTANTS = {
         "is not what its events fold to",
     ),
     "erasure-keeps-snapshots": Mutant(
-        "storage.snapshot_removal._truncate",
+        "storage.upkeep.snapshots._truncate",
         AsyncMock(),
         "load_states('log-1', 2); remove_snapshots(0, 'erase')",
         "leaves the snapshot",

@@ -13,6 +13,7 @@ import pytest
 import structlog
 from yarl import URL
 
+from allsource import RocksDBEventStreamRepository
 from allsource.cli.admin import AdminError
 from allsource.cli.recovery import checkpoint as command
 from allsource.config.schema import Limits, StorageSettings
@@ -23,7 +24,6 @@ from allsource.storage.files.directory import CHECKPOINTS, take_lock
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.errors import CheckpointsUnsupported, DiskFull, ForeignDirectory
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
-from allsource.storage.repository import RocksDBEventStreamRepository
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
 from tests.support.nodes import Nodes, settings_in
 from tests.waiting import block_calls, until

@@ -10,7 +10,7 @@ import pytest
 
 from allsource import NewEvent, RetentionPolicy, StorageFault, Timer, open_repository
 from allsource.cli.app import run
-from allsource.storage.embedded.stream_repository import feed_of
+from allsource.repository.api import feed_of
 from allsource.storage.model.history import CONTINUED, Fork
 from allsource.storage.model.log import PartitionState
 from allsource.storage.model.reads.subscriptions import EventSource

@@ -13,6 +13,7 @@ import aiohttp
 import pytest
 import structlog
 
+from allsource import RocksDBEventStreamRepository
 from allsource.cli.app import run
 from allsource.cli.control.ports import free_ports
 from allsource.cli.transfer.importer.export_mark import ExportMark, Section
@@ -24,7 +25,6 @@ from allsource.node.replica import assembly
 from allsource.storage.model.history import ORIGIN
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.subscriptions import Selection, read_cursor, write_cursor
-from allsource.storage.repository import RocksDBEventStreamRepository
 from tests.support.consumers import Running
 from tests.support.cursors import OTHER, SELECTIONS, STREAM, check_cursors, cursors, follow, write
 from tests.support.nodes import Nodes

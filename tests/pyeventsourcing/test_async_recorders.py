@@ -24,6 +24,7 @@ from eventsourcing.persistence import (
 from eventsourcing.tests import persistence as library
 from eventsourcing.utils import Environment
 
+from allsource.common.subscriptions.subscription import Subscription as Following
 from allsource.eventsourcing import (
     AllsourceAggregateRecorder,
     AllsourceApplicationRecorder,
@@ -38,7 +39,6 @@ from allsource.eventsourcing import (
 from allsource.eventsourcing.library import IntegrityError, OperationalError
 from allsource.eventsourcing.sharing import Lease
 from allsource.storage.concurrency.loop_thread import LoopThread
-from allsource.storage.subscriptions.subscription import Subscription as Following
 from tests.pyeventsourcing import stores
 from tests.pyeventsourcing.events import stored, tracking
 from tests.pyeventsourcing.stores import TIMEOUT_S

@@ -13,11 +13,11 @@ from uuid import uuid4
 import pytest
 from eventsourcing.dcb import api, tests
 
+from allsource import EventStreamRepository
 from allsource.eventsourcing import AllsourceDCBRecorder
 from allsource.eventsourcing.library import HAS_METADATA, IntegrityError, ProgrammingError
 from allsource.eventsourcing.sharing import Lease
 from allsource.storage.model.labels import LABELS_MAX
-from allsource.storage.repository import EventStreamRepository
 from tests.pyeventsourcing import stores
 
 pytestmark = pytest.mark.long

@@ -6,14 +6,13 @@ from contextlib import ExitStack
 import pytest
 from eventsourcing.utils import Environment
 
-from allsource import RetentionPolicy
+from allsource import RetentionPolicy, open_repository
 from allsource.eventsourcing import AllsourceFactory
 from allsource.eventsourcing.context import BoundedContext
 from allsource.eventsourcing.library import InfrastructureFactoryError, ProgrammingError
 from allsource.eventsourcing.subscription import NotificationFetcher
 from allsource.storage.embedded import scavenging
 from allsource.storage.model.errors import EventsDeleted
-from allsource.storage.repository import open_repository
 from allsource.testing.node import MemoryNode
 from tests.pyeventsourcing.events import stored, tracking
 from tests.waiting import DEADLINE_S

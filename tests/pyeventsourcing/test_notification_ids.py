@@ -8,13 +8,13 @@ from functools import partial
 import pytest
 from eventsourcing.persistence import ProgrammingError
 
+from allsource import open_repository
 from allsource.eventsourcing.context import BoundedContext
 from allsource.eventsourcing.notification_ids import NotificationIds
 from allsource.eventsourcing.sharing import Lease
 from allsource.eventsourcing.subscription import NotificationFetcher
 from allsource.storage.model.errors import HistoryChanged
 from allsource.storage.model.history import CONTINUED, FOUNDED, HISTORY_MAX, Fork
-from allsource.storage.repository import open_repository
 from tests.pyeventsourcing.events import stored, tracking
 from tests.waiting import DEADLINE_S
 

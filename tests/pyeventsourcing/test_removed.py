@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
+from allsource import open_repository
 from allsource.eventsourcing.context import SNAPSHOTS, BoundedContext
 from allsource.eventsourcing.library import IntegrityError, ProgrammingError, translated
 from allsource.eventsourcing.sequences import Range
 from allsource.eventsourcing.subscription import NotificationFetcher
 from allsource.storage.model.errors import EventsDeleted
-from allsource.storage.repository import open_repository
 from allsource.testing.node import MemoryNode
 from tests.pyeventsourcing.events import stored
 from tests.waiting import DEADLINE_S

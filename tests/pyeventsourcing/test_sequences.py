@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from eventsourcing.persistence import StoredEvent
 
+from allsource import EventStreamRepository, InMemoryEventStreamRepository
 from allsource.eventsourcing.library import IntegrityError
 from allsource.eventsourcing.mapping import versions_of
 from allsource.eventsourcing.sequences import Range, Sequences
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.repository import EventStreamRepository, InMemoryEventStreamRepository
 from tests.pyeventsourcing.events import stored
 
 

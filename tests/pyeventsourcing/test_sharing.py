@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
+from allsource import EventStreamRepository
 from allsource.eventsourcing.library import OperationalError, ProgrammingError
 from allsource.eventsourcing.sharing import Lease
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.events import NewEvent
-from allsource.storage.repository import EventStreamRepository
 
 
 async def append(events: EventStreamRepository) -> int:

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from allsource.common.subscriptions.subscription import Subscription as Following
 from allsource.eventsourcing import AllsourceApplicationRecorder
 from allsource.eventsourcing.library import OperationalError
 from allsource.eventsourcing.sharing import Lease
-from allsource.storage.subscriptions.subscription import Subscription as Following
 from tests.pyeventsourcing.events import stored
 from tests.pyeventsourcing.stores import TIMEOUT_S
 

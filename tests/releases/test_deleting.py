@@ -6,14 +6,13 @@ from datetime import timedelta
 
 import pytest
 
+from allsource import PostgresEventStreamRepository, open_repository
 from allsource.cli.app import run
 from allsource.client import BlockingClient, NewEvent
 from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import is_system_stream
-from allsource.storage.postgres.repository import PostgresEventStreamRepository
-from allsource.storage.repository import open_repository
 from tests.releases.builds import RELEASE_0_8, RELEASES, build_of, oldest_and_newest
 from tests.releases.stores import Recorded, acknowledged, unpack
 from tests.support.postgres import sql

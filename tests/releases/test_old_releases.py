@@ -10,9 +10,10 @@ import re
 import pytest
 
 from allsource.config.version import PREVIOUS_RELEASE
+from scripts.import_graph import TOP_FOLDERS
 from tests.releases.builds import PREVIOUS, RELEASES, ROOT
 
-FOLDERS = ("cli", "clients/typescript/src", "cluster", "config", "deploy", "node", "sdk", "storage")
+FOLDERS = (*TOP_FOLDERS, "clients/typescript/src", "deploy")
 SUFFIXES = {".py", ".c", ".h", ".sql", ".js", ".ts", ".tpl", ".yaml", ".service"}
 CONVERTERS = "storage/migration/"
 DECODERS = {

@@ -12,7 +12,7 @@ import pytest
 
 from allsource import NewEvent
 from allsource.cluster.consumer_groups import coordinator
-from allsource.storage.groups.erasure_progress import erasure_progress
+from allsource.common.groups.erasure_progress import erasure_progress
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode

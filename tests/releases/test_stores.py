@@ -12,6 +12,7 @@ import asyncpg
 import pytest
 import yaml
 
+from allsource import open_repository
 from allsource.cli.app import run
 from allsource.cli.consumers.groups import states_of_groups
 from allsource.cli.control.cluster import write_config
@@ -31,7 +32,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.postgres.storage import PostgresStorage
 from allsource.storage.postgres.target import node_target
-from allsource.storage.repository import open_repository
 from tests.releases.builds import (
     FORMAT_1,
     FORMAT_2,

@@ -2,6 +2,7 @@
 
 import inspect
 import threading
+from annotationlib import Format
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -164,7 +165,9 @@ def test_a_failed_close_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) -> Non
 def parameters(cls: type) -> dict[str, Any]:
     public = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("_")}
     return {
-        name: list(inspect.signature(call).parameters.values()) if callable(call) else "a property"
+        name: list(inspect.signature(call, annotation_format=Format.STRING).parameters.values())
+        if callable(call)
+        else "a property"
         for name, call in public.items()
     }
 

@@ -11,7 +11,7 @@ import pytest
 from allsource.client import Client
 from allsource.config.schema import Limits, Settings
 from allsource.repository import BlockingRepository, open_repository
-from allsource.storage.embedded.stream_repository import EventStreamRepository
+from allsource.repository.api import EventStreamRepository
 from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown, StorageFault, Unavailable
 from allsource.storage.model.events import Event, NewEvent
 from allsource.testing.node import MemoryNode

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from allsource import Client, InvalidRequest, NewEvent, StreamAppend, WrongExpectedVersion, open_repository
-from allsource.storage.appending.outputs import batch_handler
-from allsource.storage.embedded import stream_repository
+from allsource.common.appending.outputs import batch_handler
+from allsource.storage.embedded import local_engine
 from allsource.storage.model.partition import deletions_stream
 from tests.support.nodes import Nodes, settings_in
 
@@ -44,7 +44,7 @@ async def store(opening, first, monkeypatch):
     """It has the stream `OLD`, as one of log format 1 can."""
     async with opening as store:
         with monkeypatch.context() as patch:
-            patch.setattr(stream_repository, "without_creating_reserved", lambda request: request)
+            patch.setattr(local_engine, "without_creating_reserved", lambda request: request)
             await store.append(OLD, first, "no_stream")
         yield store
 

@@ -43,7 +43,6 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import RequestSource
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.wait_queue import WaitQueue
@@ -67,6 +66,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.expected import parse_expected
+from allsource.storage.reading.answers import Pages
 from allsource.storage.reading.entries import RecentEntries
 from tests.simulation.disk import chunks_of
 from tests.simulation.evidence import name_of_tag

@@ -23,8 +23,8 @@ import allsource.client.consuming.claim as claim_module
 import allsource.client.consuming.consumer as consumer_module
 import allsource.client.consuming.parking as parking_module
 import allsource.cluster.consumer_groups.coordinator as coordinator_module
+import allsource.common.subscriptions.subscription as subscription_module
 import allsource.storage.model.events as events_module
-import allsource.storage.subscriptions.subscription as subscription_module
 from allsource.client import Client
 from allsource.client.consuming import attempts, outages
 from allsource.client.consuming.consumer import Consumer

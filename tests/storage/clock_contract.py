@@ -5,13 +5,13 @@ from itertools import pairwise
 
 import pytest
 
+from allsource import EventStreamRepository
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.clock import AHEAD_MAX_US
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, TimestampAhead
 from allsource.storage.model.timers import Timer
 from allsource.storage.model.times import as_microseconds
-from allsource.storage.repository import EventStreamRepository
 from tests.storage.repository_backend import BEGIN, Clock, RepositoryBackend, new
 
 STREAMS = ("a{one}", "b", "c{three}")

@@ -18,13 +18,13 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from allsource import EventStreamRepository, open_repository
 from allsource.cli.drill.checks import judge
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, Acknowledgement, Attempt, History, Written
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.errors import WrongExpectedVersion
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import partition_of
-from allsource.storage.repository import EventStreamRepository, open_repository
 
 TASKS, THREADS, PROCESSES = 64, 8, 4
 ONE = ("contended",)

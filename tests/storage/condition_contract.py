@@ -6,7 +6,8 @@ from datetime import timedelta
 
 import pytest
 
-from allsource.storage.appending.outputs import batch_handler
+from allsource import EventStreamRepository
+from allsource.common.appending.outputs import batch_handler
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import (
     ConditionFailed,
@@ -21,7 +22,6 @@ from allsource.storage.model.partition import partition_of, partition_of_tag
 from allsource.storage.model.timers import Timer
 from allsource.storage.postgres import searching
 from allsource.storage.reading import conditions
-from allsource.storage.repository import EventStreamRepository
 from tests.seeds import draw_seed
 from tests.storage.repository_backend import new
 from tests.support.conditional_writers import TAG, WRITERS, complaints, write_together

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from allsource import EventStreamRepository
 from allsource.config.schema import Limits
 from allsource.storage.model.answers import AppendedStream, AppendResult, StreamAppend
 from allsource.storage.model.appends.append import STREAMS_MAX, AppendRequest, partition_of_append
@@ -27,7 +28,6 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.queries import append_request, marks_alone
-from allsource.storage.repository import EventStreamRepository
 from tests.seeds import draw_seed
 from tests.storage.model.pure_log import PureLog
 from tests.storage.repository_backend import RepositoryBackend, new, sharing_a_partition

@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
-from allsource.storage.appending.outputs import batch_handler
+from allsource import EventStreamRepository
+from allsource.common.appending.outputs import batch_handler
+from allsource.common.subscriptions.subscription import Subscription
 from allsource.storage.model.answers import Removals, StreamAppend, removals_of
 from allsource.storage.model.deletion.deletions import record_of
 from allsource.storage.model.deletion.retention import RetentionPolicy
@@ -31,8 +33,6 @@ from allsource.storage.model.partition import PARTITION_COUNT, deletions_stream,
 from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
 from allsource.storage.reading import taking
-from allsource.storage.repository import EventStreamRepository
-from allsource.storage.subscriptions.subscription import Subscription
 from tests.seeds import draw_seed
 from tests.storage.following_contract import PATIENCE_S, numbers, payloads, take
 from tests.storage.repository_backend import Clock, RepositoryBackend

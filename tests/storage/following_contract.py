@@ -5,12 +5,12 @@ from typing import Literal
 
 import pytest
 
+from allsource import EventStreamRepository
+from allsource.common.subscriptions.subscription import Subscription
+from allsource.storage.embedded import feed as repository_feed
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.repository import EventStreamRepository
-from allsource.storage.subscriptions import repository_feed
-from allsource.storage.subscriptions.subscription import Subscription
 from tests.support.cursors import cursor_after
 
 PATIENCE_S = 60.0

@@ -6,13 +6,13 @@ from random import Random
 
 import pytest
 
+from allsource import EventStreamRepository
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.batches import StoredBatch
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import partition_of
-from allsource.storage.repository import EventStreamRepository
 from tests.seeds import draw_seed
 from tests.storage.repository_backend import new
 

@@ -2,11 +2,11 @@
 
 import pytest
 
+from allsource import EventStreamRepository
+from allsource.common.appending.outputs import batch_handler
 from allsource.config.schema import Limits
-from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import EventIdConflict, TooLarge
-from allsource.storage.repository import EventStreamRepository
 from tests.storage.repository_backend import RepositoryBackend, new
 
 A, B = "a{t}", "b{t}"

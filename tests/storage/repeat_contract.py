@@ -17,7 +17,7 @@ from allsource import (
     WrongExpectedVersion,
     context,
 )
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.outputs import batch_handler
 from allsource.storage.model.appends.append import STREAMS_MAX
 
 HOUR = timedelta(hours=1)

@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 
+from allsource import EventStreamRepository
 from allsource.config.schema import Limits
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.batches import EventBatch
@@ -25,7 +26,6 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.partition import PartitionKey, partition_of
 from allsource.storage.model.times import as_microseconds as as_us
-from allsource.storage.repository import EventStreamRepository
 from tests.foreign import foreign_event
 from tests.storage.calls_contract import CallsContract
 from tests.storage.clock_contract import ClockContract

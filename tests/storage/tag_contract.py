@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from allsource import EventStreamRepository
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -16,7 +17,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import partition_of, partition_of_tag
-from allsource.storage.repository import EventStreamRepository
 from tests.storage.repository_backend import RepositoryBackend, new
 
 TAG = "shop"

@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 
+from allsource import EventStreamRepository
 from allsource.cli.drill.history import ACKNOWLEDGED
 from allsource.config.schema import Limits
-from allsource.storage.embedded import log_repository
-from allsource.storage.embedded.log_repository import LogRepository
+from allsource.storage.embedded import log_engine
+from allsource.storage.embedded.log_engine import LogEngine
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.appends.append import AppendRequest
@@ -193,6 +194,11 @@ def test_a_misread_entry_is_detected() -> None:
 # -- repositories
 
 
+class LogRepository(EventStreamRepository):
+    def __init__(self, opener, **options) -> None:
+        super().__init__(LogEngine(opener, **options))
+
+
 class BrokenBackend(MemoryRepositoryBackend):
     def __init__(self, kind: type[LogRepository], storage: type[MemoryStorage] = MemoryStorage) -> None:
         self._kind = kind
@@ -227,8 +233,12 @@ class LostUpdate(LogRepository):
 
 
 class WritesAnotherAppend(LogRepository):
+    def __init__(self, opener, **options) -> None:
+        super().__init__(opener, **options)
+        self._decide_rightly, self._engine._decide = self._engine._decide, self._decide
+
     def _decide(self, partition: int, *more: Any) -> Any:
-        decision, timestamp_us = super()._decide(partition, *more)
+        decision, timestamp_us = self._decide_rightly(partition, *more)
         is_write = isinstance(decision, NewAppend)
         return self.instead(partition, decision) if is_write else decision, timestamp_us
 
@@ -240,7 +250,7 @@ class Gap(WritesAnotherAppend):
     """Every seventh append skips a version."""
 
     def instead(self, partition: int, append: NewAppend) -> NewAppend:
-        if self._end(partition).last_index % 7 == 6:
+        if self._engine._end(partition).last_index % 7 == 6:
             append = _changed(append, lambda part: replace(part, first_version=part.first_version + 1))
         return append
 
@@ -249,7 +259,7 @@ class ReusedVersion(WritesAnotherAppend):
     """Every seventh append takes the version of the newest event again."""
 
     def instead(self, partition: int, append: NewAppend) -> NewAppend:
-        if self._end(partition).last_index % 7 == 6:
+        if self._engine._end(partition).last_index % 7 == 6:
             append = _changed(
                 append, lambda part: replace(part, first_version=max(1, part.first_version - 1))
             )
@@ -488,7 +498,7 @@ def test_the_unmutated_decision_passes() -> None:
 def test_broken_decisions_fail_the_contract(
     mutant: Callable[[AppendRequest, Checked, DecisionLog], Decision], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_repository, "decide", lambda *arguments, checked_to: mutant(*arguments))
+    monkeypatch.setattr(log_engine, "decide", lambda *arguments, checked_to: mutant(*arguments))
     assert breaks_the_decision(), mutant.__doc__
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from allsource import open_repository
 from allsource.storage.model.events import NewEvent
-from allsource.storage.repository import open_repository
 
 
 @pytest.fixture(autouse=True)

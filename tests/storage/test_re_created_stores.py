@@ -5,10 +5,10 @@ from contextlib import aclosing
 
 import pytest
 
+from allsource import open_repository
 from allsource.storage.model.errors import HistoryChanged
 from allsource.storage.model.events import NewEvent
 from allsource.storage.postgres.driver import connect, quoted
-from allsource.storage.repository import open_repository
 
 
 @pytest.fixture(params=["memory", "rocksdb", pytest.param("postgres", marks=pytest.mark.postgres)])

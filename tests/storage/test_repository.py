@@ -13,9 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from allsource.storage import repository
+from allsource import (
+    InMemoryEventStreamRepository,
+    RocksDBEventStreamRepository,
+    open_repository,
+)
+from allsource.repository import addresses
 from allsource.storage.embedded.group_sync import GroupSync
-from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.interface import Refusal
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Entry
@@ -34,17 +38,12 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import as_datetime
 from allsource.storage.open import open_storage
-from allsource.storage.repository import (
-    InMemoryEventStreamRepository,
-    RocksDBEventStreamRepository,
-    open_repository,
-)
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.examples import literal, replaced
 from tests.storage.clock_contract import EmbeddedClockContract
 from tests.storage.repository_contract import RepositoryBackend, RepositoryContract, new
-from tests.support.backends import MemoryRepositoryBackend, RocksRepositoryBackend
+from tests.support.backends import MemoryRepositoryBackend, RocksRepositoryBackend, log_repository
 from tests.waiting import DEADLINE_S, block_calls
 
 
@@ -163,7 +162,7 @@ async def test_a_nodes_directory_is_not_a_repository(tmp_path: Path) -> None:
 
 
 async def test_the_documented_example_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (example,) = literal(inspect.getdoc(repository) or "")
+    (example,) = literal(inspect.getdoc(addresses) or "")
     example = replaced(example, {"/var/lib/shop": str(tmp_path)})
     scope = {"open_repository": open_repository, "NewEvent": NewEvent}
     exec("async def example():\n" + textwrap.indent(example, "    "), scope)
@@ -194,7 +193,7 @@ class FailingStorage(MemoryStorage):
 
 async def test_after_a_failed_sync_the_outcome_is_unknown_and_every_call_fails() -> None:
     storage = FailingStorage()
-    async with LogRepository(lambda: storage) as events:
+    async with log_repository(lambda: storage) as events:
         await events.append_to_stream("order-1", new())
         storage.failing = True
         outcomes = await asyncio.gather(
@@ -215,7 +214,7 @@ async def test_after_a_failed_sync_the_outcome_is_unknown_and_every_call_fails()
 async def test_a_failed_sync_without_a_sync_thread_behaves_the_same() -> None:
     storage = FailingStorage()
     storage.sync_is_short = True
-    async with LogRepository(lambda: storage) as events:
+    async with log_repository(lambda: storage) as events:
         await events.append_to_stream("order-1", new())
         storage.failing = True
         with pytest.raises(OutcomeUnknown):
@@ -241,7 +240,7 @@ async def test_a_continuous_writer_does_not_starve_other_tasks() -> None:
 
 async def test_backpressure_rejects_appends_and_allows_reads() -> None:
     storage = FailingStorage()
-    async with LogRepository(lambda: storage) as events:
+    async with log_repository(lambda: storage) as events:
         await events.append_to_stream("order-1", new())
         for error in (DiskFull, Overloaded):
             storage.trouble = Refusal(error, "1 MiB free")
@@ -254,7 +253,7 @@ async def test_backpressure_rejects_appends_and_allows_reads() -> None:
 
 async def test_a_read_waits_for_the_sync_of_what_it_saw() -> None:
     storage = FailingStorage()
-    async with LogRepository(lambda: storage) as events:
+    async with log_repository(lambda: storage) as events:
         await events.append_to_stream("order-1", new())
         syncs = storage.syncs
         appending = asyncio.create_task(events.append_to_stream("order-1", new()))
@@ -327,7 +326,7 @@ def test_a_cancelled_open_leaves_the_store_available() -> None:
         return Watched(cluster_id="c", node_id="n")
 
     async def give_up() -> None:
-        opening = asyncio.create_task(LogRepository(slowly).__aenter__())
+        opening = asyncio.create_task(log_repository(slowly).__aenter__())
         assert await asyncio.to_thread(begun.wait, DEADLINE_S)
         opening.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -392,7 +391,7 @@ class Counting(MemoryStorage):
 @pytest.mark.parametrize("backward", [False, True])
 async def test_a_short_read_of_a_long_stream_reads_little(backward: bool) -> None:
     storage = Counting(cluster_id="c", node_id="n")
-    async with LogRepository(lambda: storage) as events:
+    async with log_repository(lambda: storage) as events:
         for _ in range(100):
             await events.append_to_stream("a", new())
         for read in (
@@ -407,7 +406,7 @@ async def test_a_short_read_of_a_long_stream_reads_little(backward: bool) -> Non
 async def test_a_short_read_of_large_entries_reads_few() -> None:
     """Guards against fetching one entry per requested event, or hundreds with a filter."""
     storage, clock = Counting(cluster_id="c", node_id="n"), count(1)
-    async with LogRepository(lambda: storage, clock_us=lambda: next(clock)) as events:
+    async with log_repository(lambda: storage, clock_us=lambda: next(clock)) as events:
         for _ in range(20):
             await events.append_to_stream("a{t}", new(9))
         partition, early = partition_of("a{t}"), as_datetime(5)

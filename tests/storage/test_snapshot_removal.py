@@ -7,12 +7,12 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from allsource import NewEvent, RetentionPolicy, Unavailable, open_repository
-from allsource.storage import snapshot_removal
 from allsource.storage.model.stream_names.snapshots import (
     is_snapshot_stream,
     prefix_in,
     stream_of_snapshots,
 )
+from allsource.storage.upkeep import snapshots as snapshot_removal
 from allsource.typed import Aggregate, Loaded, Typed
 from tests.support.snapshots import Sum, counting, snapshots_of
 from tests.typed.orders import OrderPaid, order_types
@@ -39,7 +39,7 @@ async def left(events):
 @contextmanager
 def failing_in_the_call():
     failure = AsyncMock(side_effect=Unavailable("the connection is lost"))
-    with patch("allsource.storage.embedded.stream_repository.check_stream", failure):
+    with patch("allsource.storage.embedded.local_engine.check_stream", failure):
         yield
 
 
@@ -48,7 +48,7 @@ async def test_the_call_removes_them_except_under_a_former_name(events):
     await events.erase(STREAM, [1])
     (former,) = await left(events)
     assert "~" not in former
-    await events._scavenger.run_if_due()
+    await events._engine._scavenger.run_if_due()
     assert await left(events) == set()
 
 
@@ -69,19 +69,21 @@ async def test_a_later_process_removes_once_what_an_erasure_has_left(
     for count in (1, 0):
         with patch.object(snapshot_removal, "check_stream", wraps=snapshot_removal.check_stream) as checks:
             async with open_repository(url) as events:
-                await events._scavenger._run(is_thorough=False)  # whichever process has had the last turn
+                await events._engine._scavenger._run(
+                    is_thorough=False
+                )  # whichever process has had the last turn
                 assert (await left(events), checks.call_count) == (set(), count)
 
 
 @pytest.mark.parametrize("by", ["the second check", "a scavenge"])
 async def test_a_snapshot_that_arrives_after_its_erasure_goes(events, monkeypatch, by):
     await events.erase(STREAM)
-    await events._scavenger.run_if_due()
+    await events._engine._scavenger.run_if_due()
     for name, snapshot in snapshots_of(STREAM).items():
         if by == "a scavenge" or prefix_in(name):  # no program writes under a former name any more
             await events.append(name, snapshot)
     monkeypatch.setattr(snapshot_removal, "monotonic", lambda: inf)
-    await (events.scavenge() if by == "a scavenge" else events._scavenger.run_if_due())
+    await (events.scavenge() if by == "a scavenge" else events._engine._scavenger.run_if_due())
     assert await left(events) == set()
 
 
@@ -106,7 +108,7 @@ async def test_a_snapshot_that_a_load_uses_stays(events, cause):
     await sums.take("s")
     if cause == "retention":
         await events.set_retention([RetentionPolicy("s", max_count=2)])
-        await events._scavenger.run_if_due()
+        await events._engine._scavenger.run_if_due()
     else:
         await events.truncate("s", 2)
     await events.scavenge()

@@ -12,11 +12,11 @@ from unittest import mock
 
 import pytest
 
+from allsource import open_repository
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.files.sync_thread import QUIET_ITERATIONS, SyncThread
 from allsource.storage.model.errors import OutcomeUnknown
 from allsource.storage.model.events import NewEvent
-from allsource.storage.repository import open_repository
 from tests.waiting import until
 
 

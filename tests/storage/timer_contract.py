@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.outputs import batch_handler
 from allsource.storage.model import queries
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from allsource.storage.repository import EventStreamRepository
+from allsource import EventStreamRepository
 from tests.storage.competing_writers import MANY, ONE, TASKS, THREADS, CompetingWriters, all_at_once
 
 STREAMS = pytest.mark.parametrize("streams", [ONE, MANY], ids=["one stream", "many streams"])

@@ -5,13 +5,13 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from allsource.config.schema import Limits
-from allsource.storage.embedded.log_repository import LogRepository
-from allsource.storage.memory import MemoryStorage
-from allsource.storage.repository import (
+from allsource import (
     EventStreamRepository,
     InMemoryEventStreamRepository,
 )
+from allsource.config.schema import Limits
+from allsource.storage.embedded.log_engine import LogEngine
+from allsource.storage.memory import MemoryStorage
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import DROPPED, PARTITIONS
 from tests.storage.repository_contract import Clock
@@ -44,10 +44,15 @@ class MemoryBackend:
         return False
 
 
+def log_repository(opener, **options) -> EventStreamRepository:
+    """A repository on the storage that `opener` returns."""
+    return EventStreamRepository(LogEngine(opener, **options))
+
+
 class MemoryRepositoryBackend:
     def make(self, *, limits: Limits | None = None, clock: Clock | None = None) -> EventStreamRepository:
         made = InMemoryEventStreamRepository(limits=limits)
-        made._clock_us = clock or made._clock_us
+        made._engine._clock_us = clock or made._engine._clock_us
         return made
 
     async def kill(self, events: EventStreamRepository) -> EventStreamRepository | None:
@@ -63,15 +68,14 @@ class RocksRepositoryBackend:
         self._path = next(self._paths)
 
     def make(self, *, limits: Limits | None = None, clock: Clock | None = None) -> EventStreamRepository:
-        made = LogRepository(lambda: open_rocks(self._path, partition_count=32), limits=limits)
-        made._clock_us = clock or made._clock_us
+        made = log_repository(lambda: open_rocks(self._path, partition_count=32), limits=limits)
+        made._engine._clock_us = clock or made._engine._clock_us
         return made
 
     async def kill(self, events: EventStreamRepository) -> EventStreamRepository | None:
         left = next(self._paths)
-        assert isinstance(events, LogRepository)
-        assert isinstance(events._opened, RocksStorage)
-        copy_while_open(events._opened, self._path, left)
+        assert isinstance(events._engine._opened, RocksStorage)
+        copy_while_open(events._engine._opened, self._path, left)
         self._path = left
         return self.make()
 

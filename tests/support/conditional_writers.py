@@ -17,11 +17,11 @@ from itertools import count
 from random import Random
 from typing import Any
 
+from allsource import open_repository
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import ConditionFailed, OutcomeUnknown, Unavailable
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.labels import Condition, Match
-from allsource.storage.repository import open_repository
 
 TAG = "conditions"
 WRITERS = 20

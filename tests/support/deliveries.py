@@ -5,8 +5,8 @@ from datetime import timedelta
 from itertools import count, pairwise, product
 from uuid import UUID, uuid4, uuid5
 
-from allsource.storage.appending.causes import HandlerCall
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.causes import HandlerCall
+from allsource.common.appending.outputs import batch_handler
 from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.errors import InvalidRequest, TimerFired
 from allsource.storage.model.events import Event, NewEvent
@@ -80,7 +80,7 @@ class Handler:
         """Fire the pending timer now. Returns its number."""
         for each in await self.store.timers(self.stream):
             request = AppendRequest((append_part(self.stream, [each.event], "any"),), firing=Firing())
-            await self.store._append_valid(*self.store._validated(request))
+            await self.store._engine.append(request)
             return int(each.event.data)
         return None
 

@@ -1,7 +1,7 @@
 """Collects the pages of a read."""
 
 from allsource.config.schema import Limits
-from allsource.node.requests.read.pages import Pages
+from allsource.storage.reading.answers import Pages
 from allsource.storage.reading.entries import RecentEntries
 
 

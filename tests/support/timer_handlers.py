@@ -5,8 +5,8 @@ from contextlib import nullcontext, suppress
 from uuid import uuid5
 
 from allsource import InvalidRequest, NewEvent, Timer
-from allsource.storage.appending.causes import HandlerCall
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.causes import HandlerCall
+from allsource.common.appending.outputs import batch_handler
 from tests.storage.timer_contract import NEVER
 
 

@@ -7,11 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from allsource import BlockingClient, NewEvent, NotFound, StreamDeleted
+from allsource import BlockingClient, NewEvent, NotFound, StreamDeleted, open_repository
 from allsource.cli.app import run
 from allsource.client.client import without_maintenance
 from allsource.storage.model.answers import removals_of
-from allsource.storage.repository import open_repository
 from allsource.testing.node import MemoryNode
 from tests.node.users import listed, token_of, write_users
 from tests.support.imports import with_times

@@ -12,9 +12,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 
+from allsource import open_repository
 from allsource.client import InvalidRequest, NewEvent, NotFound, StreamAppend, WrongExpectedVersion
 from allsource.repository import BlockingRepository
-from allsource.storage.repository import open_repository
 from allsource.telemetry import handling, instrument, trace_context
 from allsource.testing import allsource_node
 from allsource.testing.node import MemoryNode

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from allsource.storage.repository import open_repository
+from allsource import open_repository
 from allsource.testing import allsource_node
 from allsource.testing.node import MemoryNode
 from allsource.typed import loading

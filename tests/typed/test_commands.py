@@ -9,7 +9,7 @@ import pytest
 
 import allsource
 from allsource import BlockingRepository, InvalidRequest, NewEvent, OutcomeUnknown, WrongExpectedVersion
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.outputs import batch_handler
 from allsource.typed import Aggregate, BlockingAggregate, Decision, KeyReused, Snapshots, Typed
 from tests.support.snapshots import Sum
 from tests.typed.orders import OrderPaid, order_types

@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 from allsource import Client, EventIdConflict, NewEvent
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.outputs import batch_handler
 from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes, Typed
 from tests.node.users import grant, listed, token_of, write_users

@@ -8,9 +8,9 @@ from typing import Any, Generic, TypeVar
 import pydantic
 import pytest
 
+from allsource import open_repository
 from allsource.client import Event, InvalidRequest, NewEvent, NotFound, Unavailable, WrongExpectedVersion
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.repository import open_repository
 from allsource.typed import Loaded, Snapshots, Typed
 from allsource.typed.bases import PAGE, Base, append
 from allsource.typed.codecs import codec_for

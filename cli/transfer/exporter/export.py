@@ -68,6 +68,7 @@ from allsource.cli.transfer.stream_state.exported_timers import (
 )
 from allsource.client import Client, Event, StoredBatch, Subscription
 from allsource.client.client import for_export
+from allsource.common.subscriptions.subscription import Start
 from allsource.node.admission.redaction import HIDDEN_STREAM
 from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.errors import HistoryChanged, InvalidRequest
@@ -76,7 +77,6 @@ from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import Selection, selection_of
 from allsource.storage.model.stream_names.groups import is_group_event
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
-from allsource.storage.subscriptions.subscription import Start
 
 if TYPE_CHECKING:  # it needs pyarrow
     from allsource.cli.transfer.export_format.parquet import Dataset

@@ -9,6 +9,7 @@ from msgspec import UNSET
 
 from allsource.cli.transfer.progress import reporting_outages
 from allsource.client import Client, Subscription
+from allsource.common.subscriptions.subscription import Start
 from allsource.storage.model.history import pairs_of
 from allsource.storage.model.reads.subscriptions import (
     Cursor,
@@ -17,7 +18,6 @@ from allsource.storage.model.reads.subscriptions import (
     read_cursor,
     read_cursor_and_lineages,
 )
-from allsource.storage.subscriptions.subscription import Start
 
 
 def subscribed(

@@ -20,10 +20,10 @@ from allsource.cli.transfer.exporter.newest import before_newest, newest_events
 from allsource.cli.transfer.exporter.selection import EndPositions, subscribed, type_options
 from allsource.cli.transfer.progress import reporting_outages
 from allsource.client import Client, Event
+from allsource.common.subscriptions.subscription import Start
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import Selection, selection_of
 from allsource.storage.platform import IS_POSIX
-from allsource.storage.subscriptions.subscription import Start
 
 LAST = 10
 """How many events are shown by default."""

@@ -16,10 +16,10 @@ from allsource.cli.output import note
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.move.source import Source
 from allsource.client import Client, Mark, NewEvent, WrongExpectedVersion
+from allsource.common.groups.group_control import ABOVE_CLAIMS, GroupState
+from allsource.common.groups.origin import NewPartition, OldPartition, Origin, Pairs, read_origin
 from allsource.storage.concurrency.tasks import for_each
-from allsource.storage.groups.group_control import ABOVE_CLAIMS, GroupState
 from allsource.storage.groups.group_records import defining, read_definition
-from allsource.storage.groups.origin import NewPartition, OldPartition, Origin, Pairs, read_origin
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.expected import NO_STREAM

@@ -35,6 +35,7 @@ from allsource.cli.transfer.move.source import Obstacle, Source
 from allsource.cli.transfer.quotas import quotas_in
 from allsource.client import Client
 from allsource.client.client import limits_of
+from allsource.common.subscriptions.subscription import first_of
 from allsource.database.store import Store
 from allsource.storage.model.appends.append import MARKS_MAX, policy_request
 from allsource.storage.model.events import new_event_id
@@ -44,7 +45,6 @@ from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.times import as_microseconds, rfc3339
 from allsource.storage.postgres.freshness import LEASE_S
 from allsource.storage.postgres.moving import Move, read_move, replace_move
-from allsource.storage.subscriptions.subscription import first_of
 
 _UNFINISHED = (
     "allsource: the move is unfinished, and the database's store is read-only. Run the same command again,"

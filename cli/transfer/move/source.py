@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from allsource.cli.consumers.groups import states_of_groups
 from allsource.client import Client, Mark
+from allsource.common.groups.erasure_progress import awaits_erasure
+from allsource.common.groups.group_control import GroupState
 from allsource.database.store import Store
 from allsource.outbox.schema import HELD
-from allsource.storage.groups.erasure_progress import awaits_erasure
-from allsource.storage.groups.group_control import GroupState
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.stream_names.groups import mark_of_group, own_table_mark, table_mark

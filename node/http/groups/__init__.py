@@ -1,4 +1,4 @@
-"""The routes for consumer groups. They run the client's own logic (`storage.groups.group_control`)
+"""The routes for consumer groups. They run the client's own logic (`common.groups.group_control`)
 over the service, so every read and write is admitted with the caller's grants.
 
     routes    parses the requests, finds the groups that the caller may see, and builds the responses

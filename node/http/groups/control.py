@@ -8,11 +8,11 @@ discard is its link.
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from allsource.common.groups.group_control import GroupControl
 from allsource.node.http.groups.store import ServiceStore
 from allsource.node.http.idempotency import RECEIPT, stored_event
 from allsource.node.http.identity import Identity
 from allsource.node.requests.internal import SubmitSystem
-from allsource.storage.groups.group_control import GroupControl
 from allsource.storage.groups.group_records import DiscardedEvent, discarded_event, newest_type
 from allsource.storage.model.errors import EventIdConflict, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent

@@ -20,6 +20,11 @@ from allsource.client.consuming.waiting import Appended, Wait
 from allsource.client.errors import EventNotHandled, WaitTimeout
 from allsource.cluster.protocol.listing import MergedStreams
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, ListStreams, StreamsPage
+from allsource.common.groups.group_control import GroupControl, GroupState
+from allsource.common.groups.listing import standings_of, states_of
+from allsource.common.groups.parked_index import ParkedIndex
+from allsource.common.groups.pause_wait import PauseWait
+from allsource.common.groups.stuck import is_stuck
 from allsource.node.admission.users import User
 from allsource.node.http import schemas
 from allsource.node.http.bodies import read_bytes, read_object
@@ -47,17 +52,12 @@ from allsource.node.http.reads import STREAMS_MAX
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes
 from allsource.node.requests.internal import within
-from allsource.storage.groups.group_control import GroupControl, GroupState
 from allsource.storage.groups.group_records import (
     DiscardedEvent,
     GroupFailure,
     GroupRetry,
     newest_type,
 )
-from allsource.storage.groups.listing import standings_of, states_of
-from allsource.storage.groups.parked_index import ParkedIndex
-from allsource.storage.groups.pause_wait import PauseWait
-from allsource.storage.groups.stuck import is_stuck
 from allsource.storage.model.answers import parse_token
 from allsource.storage.model.errors import (
     HistoryChanged,

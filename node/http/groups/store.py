@@ -25,6 +25,7 @@ from allsource.cluster.protocol.requests import (
     of_types,
 )
 from allsource.cluster.protocol.subscriptions import read_of
+from allsource.common.subscriptions.subscription import Subscription
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.admission.redaction import Reply
@@ -43,7 +44,6 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.queries import append_of, marks_alone
 from allsource.storage.model.reads.subscriptions import EventSource, Selection
 from allsource.storage.model.stream_names.group_filter import GroupFilter
-from allsource.storage.subscriptions.subscription import Subscription
 
 PAGE_EVENTS = 200
 """The largest page. A request reads one page of every partition at a time."""

@@ -5,6 +5,6 @@
 * `heartbeat`: keeps it from being silent.
 * `feed`: the reads that supply the events.
 
-`storage.subscriptions` implements the subscription itself. A slow client causes backpressure: more events
+`common.subscriptions` implements the subscription itself. A slow client causes backpressure: more events
 are read only after it has taken the previous ones. A client that takes nothing for `UNREAD_S` is dropped.
 """

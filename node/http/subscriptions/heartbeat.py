@@ -8,9 +8,9 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from allsource.common.subscriptions.subscription import Subscription
 from allsource.node.http.subscriptions.transports import SubscriptionTransport
 from allsource.storage.model.errors import Unavailable
-from allsource.storage.subscriptions.subscription import Subscription
 
 HEARTBEAT_S = 10.0
 """It leaves room for delays within the 15 seconds that clients rely on."""

@@ -8,6 +8,8 @@ from functools import partial
 from aiohttp import web
 
 from allsource.cluster.protocol.subscriptions import read_of
+from allsource.common.subscriptions.ordered import subscription_of
+from allsource.common.subscriptions.subscription import Start, Subscription
 from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import Users
 from allsource.node.http import schemas
@@ -29,8 +31,6 @@ from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overl
 from allsource.storage.model.events import Event
 from allsource.storage.model.reads.subscriptions import Delivery, Selection, selection_of, size_of
 from allsource.storage.model.times import TIME_FORMS, read_time
-from allsource.storage.subscriptions.ordered import subscription_of
-from allsource.storage.subscriptions.subscription import Start, Subscription
 
 PAGE_EVENTS = 100
 PAGE_EVENTS_MAX = 1000

@@ -3,5 +3,6 @@
 reads          consistency levels and fair scheduling
 cold           reads that wait for the disk
 long_polls     reads that wait for new events, and the limit on them
-pages          builds the result of each kind of read, with the engine in `storage.reading`
+
+`storage.reading.answers` builds the result of each kind of read.
 """

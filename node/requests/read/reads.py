@@ -58,7 +58,6 @@ from allsource.node.requests.context import Consensus, ReadContext, RequestSourc
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.read.cold import CallSoon, ColdReads
 from allsource.node.requests.read.long_polls import BYTES_MAX, LongPolls, stale_replica
-from allsource.node.requests.read.pages import Found, Pages
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import (
@@ -80,6 +79,7 @@ from allsource.storage.model.history import (
 from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX
 from allsource.storage.model.reads.pages import start_of
 from allsource.storage.pacing import Interrupted, Progress
+from allsource.storage.reading.answers import Found, Pages
 from allsource.storage.reading.continuation import Continuation
 
 Answer = Found | MemberShare

@@ -16,8 +16,8 @@ from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.waiting import CHECK_EVERY, POLL_FIRST_S, POLL_MOST_S, is_passed_over
 from allsource.client.errors import EventNotHandled, WaitTimeout
-from allsource.storage.groups.erasure_progress import awaits_erasure
-from allsource.storage.groups.gaps import Found, at_gaps, details_of, gaps_of_group
+from allsource.common.groups.erasure_progress import awaits_erasure
+from allsource.common.groups.gaps import Found, at_gaps, details_of, gaps_of_group
 from allsource.storage.groups.group_records import (
     DeadLetters,
     ParkedEvent,

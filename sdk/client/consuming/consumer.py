@@ -38,9 +38,10 @@ from allsource.client.consuming.shared_state import Backlog, SharedState
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import ClientClosed, HandlerFailed
 from allsource.cluster.protocol.requests import MemberShare
-from allsource.storage.appending.causes import HandlerCall
-from allsource.storage.appending.contexts import CONTEXT, derived, only
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.causes import HandlerCall
+from allsource.common.appending.contexts import CONTEXT, derived, only
+from allsource.common.appending.outputs import batch_handler
+from allsource.common.subscriptions.subscription import OnDeleted
 from allsource.storage.groups.group_records import defining, read_definition
 from allsource.storage.model.appends.append_context import NO_CONTEXT, AppendContext, caused_by
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value
@@ -65,7 +66,6 @@ from allsource.storage.model.stream_names.group_filter import (
     decide_filter,
 )
 from allsource.storage.model.stream_names.groups import DELETED, PAUSED, stream_of_group
-from allsource.storage.subscriptions.subscription import OnDeleted
 
 BEAT_S = 1.0
 VACANT_BEATS = 4

@@ -2,7 +2,7 @@
 
 Once a second, each claim that has work reads its partition's new deletion records. It remembers what they
 have removed, and gives itself up as soon as a call has such an event: the next claim reads what is stored.
-Then it *confirms* the records in a mark, for which a receipt waits (`storage.receipts.members`). A claim
+Then it *confirms* the records in a mark, for which a receipt waits (`common.receipts.members`). A claim
 without work reads nothing, because its position passes the records.
 
 A receipt does not wait for a member that its coordinator has forgotten. So a member whose heartbeats have

@@ -12,7 +12,8 @@ from allsource.client.consuming.options import Options
 from allsource.client.consuming.positions import Positions
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
-from allsource.storage.groups.gaps import Gaps
+from allsource.common.groups.gaps import Gaps
+from allsource.common.subscriptions.subscription import first_of
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
@@ -26,7 +27,6 @@ from allsource.storage.model.stream_names.group_filter import (
 )
 from allsource.storage.model.stream_names.groups import mark_of_group
 from allsource.storage.model.stream_names.prefixes import each_prefix
-from allsource.storage.subscriptions.subscription import first_of
 
 _PAGE = 100
 

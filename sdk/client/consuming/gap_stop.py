@@ -15,13 +15,13 @@ from allsource.client.consuming.retry import aligned, pause, persist
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.store import Access
-from allsource.storage.groups.gaps import Found, Gaps, at_gaps, details_of
+from allsource.common.groups.gaps import Found, Gaps, at_gaps, details_of
+from allsource.common.subscriptions.subscription import PAGE_EVENTS
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import EventsDeleted
 from allsource.storage.model.history import current_history
 from allsource.storage.model.reads.subscriptions import EventSource, Span
 from allsource.storage.model.times import as_microseconds
-from allsource.storage.subscriptions.subscription import PAGE_EVENTS
 
 CHECK_S = 1.0
 """How often a stopped partition looks at its gaps."""

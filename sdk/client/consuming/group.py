@@ -18,17 +18,18 @@ from allsource.client.consuming.running_calls import untimed
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.waiting import Appended, Wait
 from allsource.client.errors import ClientClosed
-from allsource.storage.appending.causes import current_call
-from allsource.storage.groups.gaps import Gap as Gap
-from allsource.storage.groups.gaps import Gaps
-from allsource.storage.groups.group_control import ABOVE_CLAIMS, GroupControl
-from allsource.storage.groups.group_control import GroupPartition as GroupPartition
-from allsource.storage.groups.group_control import GroupState as GroupState
-from allsource.storage.groups.group_control import UnavailablePartition as UnavailablePartition
+from allsource.common.appending.causes import current_call
+from allsource.common.groups.gaps import Gap as Gap
+from allsource.common.groups.gaps import Gaps
+from allsource.common.groups.group_control import ABOVE_CLAIMS, GroupControl
+from allsource.common.groups.group_control import GroupPartition as GroupPartition
+from allsource.common.groups.group_control import GroupState as GroupState
+from allsource.common.groups.group_control import UnavailablePartition as UnavailablePartition
+from allsource.common.groups.pause_wait import PauseWait, unconfirmed_warning
+from allsource.common.subscriptions.subscription import Start, check_start, first_of
 from allsource.storage.groups.group_records import DiscardedEvent as DiscardedEvent
 from allsource.storage.groups.group_records import ParkedEvent as ParkedEvent
 from allsource.storage.groups.group_records import read_definition
-from allsource.storage.groups.pause_wait import PauseWait, unconfirmed_warning
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, seconds
 from allsource.storage.model.entry import Mark
@@ -54,7 +55,6 @@ from allsource.storage.model.stream_names.groups import (
     table_mark,
 )
 from allsource.storage.model.stream_names.prefixes import prefix_for
-from allsource.storage.subscriptions.subscription import Start, check_start, first_of
 
 
 class ConsumerGroup(GroupControl):

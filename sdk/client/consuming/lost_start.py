@@ -7,12 +7,12 @@ recovery.
 import asyncio
 
 from allsource.client.consuming.store import Access
+from allsource.common.subscriptions.subscription import first_of
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.history import Lineage, current_history, end_of, restores_of
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import deleted_mark, mark_of_group, stream_of_group
-from allsource.storage.subscriptions.subscription import first_of
 
 
 async def has_lost_its_stream(access: Access, group: str) -> bool:

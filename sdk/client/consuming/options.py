@@ -5,6 +5,7 @@ from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
 from allsource.client.consuming.results import may_be_async
+from allsource.common.subscriptions.subscription import OnDeleted, Start, check_on_deleted, check_start
 from allsource.storage.model.arguments import describe_value, flag, seconds, whole_number
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.deletion.deletions import TYPES as RECORD_TYPES
@@ -15,7 +16,6 @@ from allsource.storage.model.reads.subscriptions import Selection
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import check_group, is_bookkeeping
 from allsource.storage.model.stream_names.prefixes import prefix_fields
-from allsource.storage.subscriptions.subscription import OnDeleted, Start, check_on_deleted, check_start
 
 CONCURRENCY_MAX = 10_000
 BATCH_MAX = 10_000

@@ -27,6 +27,7 @@ from allsource.client.consuming.retry_reports import InheritedRetry
 from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import PartitionLost
+from allsource.common.subscriptions.ordered import OrderedSubscription
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, EventsDeleted, MarkRefused
 from allsource.storage.model.events import Event
@@ -35,7 +36,6 @@ from allsource.storage.model.printable import pluralize
 from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.subscriptions import Delivery, write_cursor
 from allsource.storage.model.stream_names.groups import cut_mark, skip_mark
-from allsource.storage.subscriptions.ordered import OrderedSubscription
 
 CLAIMS_LATE_S = 3.0
 """After this time, a member logs the partitions that it has not been able to claim."""

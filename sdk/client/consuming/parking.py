@@ -33,6 +33,7 @@ from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost
 from allsource.client.unpacking import PartitionEvents
+from allsource.common.subscriptions.subscription import OnDeleted
 from allsource.storage.groups.group_records import (
     DeadLetters,
     discard_link,
@@ -61,7 +62,6 @@ from allsource.storage.model.stream_names.groups import (
     REPLAYED,
 )
 from allsource.storage.model.stream_names.prefixes import Prefix, prefix_for
-from allsource.storage.subscriptions.subscription import OnDeleted
 
 ERROR_CHARACTERS_MAX = 1000
 STALE_LINKS_MAX = 1000

@@ -53,7 +53,8 @@ from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access
 from allsource.client.errors import HandlerFailed, PartitionLost
-from allsource.storage.groups.erasure_progress import erasures_at
+from allsource.common.groups.erasure_progress import erasures_at
+from allsource.common.subscriptions.subscription import Subscription, expect_founding, first_of
 from allsource.storage.groups.group_records import discarded_event, newest_deletion
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.entry import Mark
@@ -81,7 +82,6 @@ from allsource.storage.model.stream_names.groups import (
     stream_of_group,
     table_mark,
 )
-from allsource.storage.subscriptions.subscription import Subscription, expect_founding, first_of
 
 MARK_EVERY_S = 0.25
 LAST_MARK_S = 2.0

@@ -16,12 +16,12 @@ from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.release import Release
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.store import Access, ConsumerStore
+from allsource.common.subscriptions.subscription import OnDeleted
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.stream_names.group_filter import Definition
-from allsource.storage.subscriptions.subscription import OnDeleted
 
 
 class EventCalls(NamedTuple):

@@ -5,10 +5,10 @@ goes to each of: the page that is being handled, the pages that wait, the page t
 the events that are queued for `concurrency`. A page always has room for one event.
 """
 
+from allsource.common.subscriptions.subscription import Feed
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.reads.subscriptions import EVENT_BYTES_AT_FIRST, EventSource, Selection, Span
-from allsource.storage.subscriptions.subscription import Feed
 
 PREFETCH_BYTES = 64 << 20
 _EVENT_BYTES = 400

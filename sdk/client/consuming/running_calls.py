@@ -27,7 +27,7 @@ from allsource.client.consuming.retry import pause
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.errors import Park, PartitionLost, RetryAfter
 from allsource.client.outcomes import Durations
-from allsource.storage.appending.causes import HandlerCall
+from allsource.common.appending.causes import HandlerCall
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import Event
 

@@ -7,12 +7,12 @@ from allsource.client.consuming.isolation import PROCESS, Isolation
 from allsource.client.consuming.saves import Saves
 from allsource.client.unpacking import PartitionEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
-from allsource.storage.groups.group_control import CountLag
+from allsource.common.groups.group_control import CountLag
+from allsource.common.subscriptions.subscription import Feed, Subscription
 from allsource.storage.groups.group_records import GroupReader
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.reads.pages import ReadPartition
-from allsource.storage.subscriptions.subscription import Feed, Subscription
 
 
 class ConsumerStore(GroupReader, Protocol):

@@ -11,9 +11,9 @@ from contextlib import aclosing, suppress
 from typing import NamedTuple, Protocol
 
 from allsource.client.errors import EventNotHandled, WaitTimeout
-from allsource.storage.groups.erasure_progress import awaits_erasure
-from allsource.storage.groups.gaps import Found, at_gaps, details_of, gaps_of_group
-from allsource.storage.groups.group_control import CountLag
+from allsource.common.groups.erasure_progress import awaits_erasure
+from allsource.common.groups.gaps import Found, at_gaps, details_of, gaps_of_group
+from allsource.common.groups.group_control import CountLag
 from allsource.storage.groups.group_records import (
     DeadLetters,
     GroupReader,

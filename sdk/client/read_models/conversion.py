@@ -11,7 +11,7 @@ from allsource.client.consuming.options import replay_row
 from allsource.client.errors import HandlerFailed
 from allsource.client.read_models.driver import Driver, Statement
 from allsource.client.read_models.tables import OWED, TABLE, SqlTable
-from allsource.storage.groups.origin import OldPartition, Origin
+from allsource.common.groups.origin import OldPartition, Origin
 from allsource.storage.model.errors import HistoryChanged
 from allsource.storage.model.history import common_end, lineage_of
 

@@ -27,7 +27,7 @@ from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.read_models.retrying_table import RetryingTable
 from allsource.client.read_models.tables import VOID
-from allsource.storage.groups.gaps import Removals
+from allsource.common.groups.gaps import Removals
 from allsource.storage.model.deletion.deletions import merged, record_of
 from allsource.storage.model.deletion.taken import Taken
 from allsource.storage.model.errors import NotFound, StreamDeleted

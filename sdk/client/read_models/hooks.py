@@ -7,7 +7,7 @@ from typing import Any
 
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.results import check_has_run
-from allsource.storage.appending.causes import resume_call
+from allsource.common.appending.causes import resume_call
 
 
 def run_hook(context: Context, hook: Callable[[], object]) -> None:

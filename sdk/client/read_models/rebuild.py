@@ -26,8 +26,9 @@ from allsource.client.consuming.store import Access
 from allsource.client.read_models.blocking_tables import OwnTable
 from allsource.client.read_models.declared_clear import DeclaredClear
 from allsource.client.read_models.tables import RebuildableTable, SqlTable, rows_of, standard_rows
-from allsource.storage.groups.gaps import Found, Gaps, details_of, named
-from allsource.storage.groups.group_control import ABOVE_CLAIMS
+from allsource.common.groups.gaps import Found, Gaps, details_of, named
+from allsource.common.groups.group_control import ABOVE_CLAIMS
+from allsource.common.subscriptions.subscription import OnDeleted, check_on_deleted, first_of
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest
@@ -35,7 +36,6 @@ from allsource.storage.model.reads.gaps import Baseline
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.group_filter import Definition
 from allsource.storage.model.stream_names.groups import mark_of_group
-from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted, first_of
 
 _POLL_S = 0.05
 

@@ -26,7 +26,7 @@ from allsource.client.read_models.tables import (
     rows_of,
     standard_rows,
 )
-from allsource.storage.groups.origin import Origin
+from allsource.common.groups.origin import Origin
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
 from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
 

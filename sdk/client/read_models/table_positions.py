@@ -30,15 +30,15 @@ from allsource.client.read_models.tables import (
     rows_of,
     standard_rows,
 )
-from allsource.storage.groups.gaps import Gaps, Removals
-from allsource.storage.groups.origin import read_origin
+from allsource.common.groups.gaps import Gaps, Removals
+from allsource.common.groups.origin import read_origin
+from allsource.common.subscriptions.subscription import OnDeleted
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.stream_names.group_filter import Definition
 from allsource.storage.model.stream_names.groups import committed_mark, own_table_mark
-from allsource.storage.subscriptions.subscription import OnDeleted
 
 
 def positions_of(options: Options, probed: ProbedConnections | None = None) -> Positions:

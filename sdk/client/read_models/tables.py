@@ -48,7 +48,7 @@ from allsource.client.read_models.row_locks import (
 )
 from allsource.client.read_models.search_path import hidden_copies, is_present
 from allsource.client.read_models.sqlite_driver import SqliteDriver
-from allsource.storage.appending.causes import check_batch_may_commit
+from allsource.common.appending.causes import check_batch_may_commit
 from allsource.storage.model.errors import InvalidRequest, StorageFault
 
 with suppress(ImportError):  # only an annotation needs it, and some builds of Python lack it

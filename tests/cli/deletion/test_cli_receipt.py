@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 import structlog
 
-from allsource import Client, NewEvent, SqliteTable, Timer
+from allsource import Client, NewEvent, SqliteTable, Timer, open_repository
 from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
 from allsource.cli.control.cluster import write_config
@@ -23,7 +23,6 @@ from allsource.config.load import load_settings
 from allsource.node.erasure_receipts import ErasureReceipts
 from allsource.node.replica.scavenger import Scavenger
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, StorageFault
-from allsource.storage.repository import open_repository
 from tests.client.consuming.members import running
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.erased_timers import leave_timers

@@ -11,19 +11,18 @@ import aiohttp
 import pytest
 import structlog
 
-from allsource import Client, NewEvent, SqliteTable, Timer
+from allsource import Client, NewEvent, SqliteTable, Timer, open_repository
 from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
 from allsource.cli.deletion import receipt as command
 from allsource.client import AccessDenied, ErasureIncomplete, InvalidRequest
 from allsource.client.client import read_receipt
 from allsource.cluster.protocol.requests import ReadReceipt
+from allsource.common.subscriptions import searches
 from allsource.config.load import load_settings
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.queries import find_read
 from allsource.storage.model.reads.finding import Found
-from allsource.storage.repository import open_repository
-from allsource.storage.subscriptions import searches
 from tests.client.consuming.members import running
 from tests.node.users import listed, token_of, write_users
 from tests.support.nodes import Nodes

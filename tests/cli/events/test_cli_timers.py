@@ -12,8 +12,8 @@ import structlog
 
 from allsource import NewEvent, Timer, TimerFired
 from allsource.cli.transfer.exporter import export
+from allsource.common.appending.outputs import batch_handler
 from allsource.config.load import load_settings
-from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.timer_state.timer_records import REQUESTS_MAX
 from allsource.storage.model.timers import HISTORY_MAX, TIMERS_MAX

@@ -8,7 +8,7 @@ import pytest
 from allsource import Event, NewEvent
 from allsource.cli.app import run
 from allsource.cli.events.cause_tree import effects_of
-from allsource.storage.appending.contexts import only
+from allsource.common.appending.contexts import only
 from allsource.storage.model.appends.append_context import caused_by
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users

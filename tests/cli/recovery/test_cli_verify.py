@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from allsource import open_repository
 from allsource.cli.app import run
 from allsource.config.load import load_settings
 from allsource.node.assembly import open_node_storage
@@ -14,7 +15,6 @@ from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import EVENTS, make_entry
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.repository import open_repository
 from allsource.storage.rocksdb.keys import entry_key
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.logs import new_append

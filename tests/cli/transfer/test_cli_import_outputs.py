@@ -10,8 +10,8 @@ import pytest
 
 from allsource import EventIdConflict, NewEvent
 from allsource.cli.transfer.destination import Destination
-from allsource.storage.appending.causes import HandlerCall
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.causes import HandlerCall
+from allsource.common.appending.outputs import batch_handler
 from allsource.storage.model.events import new_event_id
 from tests.foreign import in_one_part
 from tests.support.samples import slow_after

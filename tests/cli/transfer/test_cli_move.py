@@ -24,6 +24,7 @@ from allsource import (
     RetentionPolicy,
     SqliteTable,
     Timer,
+    open_repository,
 )
 from allsource.cli.app import run
 from allsource.cli.transfer.exporter import export
@@ -40,7 +41,6 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import scope_mark, scope_of
 from allsource.storage.model.stream_names.import_marks import stream_digest
 from allsource.storage.postgres.target import parse_target
-from allsource.storage.repository import open_repository
 from allsource.typed import Aggregate, EventTypes, Typed
 from tests.node.users import grant
 from tests.outbox.shop import Shop
@@ -477,7 +477,7 @@ def test_subscribers_and_health_checks_fail_once_the_move_is_complete(source, st
                 await store.read_stream("missing")
             await asyncio.wait_for(anext(aiter(events)), DEADLINE_S)
 
-    monkeypatch.setattr("allsource.storage.subscriptions.repository_feed.WAIT_S", 0)
+    monkeypatch.setattr("allsource.storage.embedded.feed.WAIT_S", 0)
     with pytest.raises(Rejected, match=cluster.node.address):
         asyncio.run(through_a_repository())
 

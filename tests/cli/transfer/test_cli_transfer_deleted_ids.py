@@ -12,8 +12,8 @@ from allsource import EventIdConflict, NewEvent, RetentionPolicy, Timer
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.exporter import export
 from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
-from allsource.storage.appending.causes import HandlerCall
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.causes import HandlerCall
+from allsource.common.appending.outputs import batch_handler
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.reading import deleted
 from tests.node.users import grant

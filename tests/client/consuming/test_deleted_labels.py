@@ -14,9 +14,9 @@ from allsource.client.client import read_receipt
 from allsource.client.consuming import consumer
 from allsource.cluster.consumer_groups import coordinator
 from allsource.cluster.protocol.requests import ReadReceipt
+from allsource.common.receipts import deleted_labels
 from allsource.storage.model.deletion.label_erasures import RecordTimes
 from allsource.storage.model.deletion.taken import after_removal, unknown
-from allsource.storage.receipts import deleted_labels
 from tests.client.consuming.members import running
 from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S

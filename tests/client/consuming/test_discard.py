@@ -8,7 +8,7 @@ import pytest
 
 from allsource.client import Backoff, InvalidRequest, NewEvent, NotFound, SqliteTable
 from allsource.client.consuming import consumer, parking
-from allsource.storage.groups import group_control
+from allsource.common.groups import group_control
 from allsource.storage.model.deletion.stored_errors import NOT_TRIED
 from allsource.storage.model.stream_names.groups import mark_of_group
 from tests.support.consumers import Running, until_parked

@@ -25,7 +25,7 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer
 from allsource.cluster.consumer_groups import coordinator
-from allsource.storage.groups.erasure_progress import erasure_progress
+from allsource.common.groups.erasure_progress import erasure_progress
 from allsource.storage.groups.group_records import subjects_of
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import HAS_TABLE, claim_mark, mark_of_group, table_mark

@@ -21,8 +21,8 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer, gap_stop, retry_reports
 from allsource.cluster.consumer_groups import coordinator
+from allsource.common.groups.erasure_progress import erasure_progress
 from allsource.node.requests.write.batcher import Batcher
-from allsource.storage.groups.erasure_progress import erasure_progress
 from allsource.storage.model.appends import decision
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import Deletion

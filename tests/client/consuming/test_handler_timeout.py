@@ -22,7 +22,7 @@ from allsource import (
 )
 from allsource.client.consuming import consumer, outages, retry_reports, running_calls, shared_state
 from allsource.cluster.consumer_groups import coordinator
-from allsource.storage.groups.stuck import stuck_in
+from allsource.common.groups.stuck import stuck_in
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.support.databases import InThread, projection
 from tests.support.stores import Database, on_a_node

@@ -7,7 +7,7 @@ from uuid import NAMESPACE_OID, uuid5
 import pytest
 
 from allsource.client import Backoff, EventIdConflict, NewEvent, Timer, WrongExpectedVersion
-from allsource.storage.appending.outputs import batch_handler
+from allsource.common.appending.outputs import batch_handler
 from allsource.storage.model.appends.append import STREAMS_MAX
 from tests.support.consumers import Running
 from tests.waiting import until

@@ -14,7 +14,7 @@ from allsource.client.consuming import consumer
 from allsource.client.read_models import transaction
 from allsource.client.read_models.blocking_tables import TableThreads
 from allsource.cluster.consumer_groups import coordinator
-from allsource.storage.groups import pause_wait
+from allsource.common.groups import pause_wait
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import stream_of_group
 from tests.client.consuming.members import caught_up, running, until_state

@@ -7,7 +7,7 @@ import pytest
 from allsource.client import Backoff, HandlerFailed, NewEvent, Park
 from allsource.client.consuming import consumer, retry_reports
 from allsource.cluster.consumer_groups import coordinator
-from allsource.storage.groups.stuck import stuck_in
+from allsource.common.groups.stuck import stuck_in
 from allsource.storage.model.partition import partition_of
 from tests.client.consuming.members import running, until_state
 from tests.support.consumers import until_parked

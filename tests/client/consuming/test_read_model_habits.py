@@ -28,7 +28,7 @@ from allsource.client import (
 from allsource.client.consuming import consumer
 from allsource.client.read_models import transaction
 from allsource.cluster.consumer_groups import coordinator
-from allsource.storage.appending.causes import is_in_handler
+from allsource.common.appending.causes import is_in_handler
 from allsource.testing.node import MemoryNode
 from tests.storage.postgres_server import PostgresServer
 from tests.support.databases import InThread, projection

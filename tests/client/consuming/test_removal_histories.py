@@ -16,7 +16,7 @@ from allsource.client.consuming import (
 from allsource.client.consuming.options import Options
 from allsource.client.read_models import erasures, rebuild
 from allsource.cluster.consumer_groups import coordinator
-from allsource.storage.groups import gaps
+from allsource.common.groups import gaps
 from allsource.storage.model.deletion.taken import UNKNOWN
 from allsource.storage.model.reads.gaps import missed
 from allsource.testing.node import MemoryNode

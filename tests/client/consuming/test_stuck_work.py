@@ -9,8 +9,8 @@ import pytest
 
 from allsource import Backoff, HandlerFailed, NewEvent, NotFound, Notice, SqliteTable, StreamDeleted
 from allsource.client.consuming import parking, retry_reports
+from allsource.common.groups import listing
 from allsource.node.retention import rounds
-from allsource.storage.groups import listing
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.stream_names.groups import retries_stream
 from tests.client.consuming.members import caught_up, running, until_state

@@ -9,7 +9,7 @@ from allsource.cluster.consumer_groups.coordinator import (
     GroupCoordinator,
     observed,
 )
-from allsource.storage.groups.pause_wait import PauseWait
+from allsource.common.groups.pause_wait import PauseWait
 from allsource.storage.model.errors import OutcomeUnknown
 
 
@@ -66,7 +66,7 @@ def test_a_member_that_responds_during_a_long_batch_prolongs_the_wait() -> None:
 
 
 async def test_a_batch_that_never_ends_fails_the_wait(monkeypatch) -> None:
-    monkeypatch.setattr("allsource.storage.groups.pause_wait.WAIT_S_MAX", 0)
+    monkeypatch.setattr("allsource.common.groups.pause_wait.WAIT_S_MAX", 0)
     pause = Pause()
 
     async def ask():

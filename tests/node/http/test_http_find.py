@@ -214,7 +214,7 @@ async def test_a_page_counts_only_the_deleted_events_that_the_user_may_read(shop
 
 @pytest.mark.regression
 async def test_a_reader_of_all_streams_does_not_pay_for_a_count_by_prefix(shop: Shop, monkeypatch) -> None:
-    monkeypatch.delattr("allsource.database.pages.deleted_within")
+    monkeypatch.delattr("allsource.storage.postgres.pages.deleted_within")
     end = await shop.client.append("order-{x}", [NewEvent.json("T") for _ in range(4)])
     await shop.client.truncate("order-{x}", before=3)
     assert (await shop.client.read_partition(end.partition, prefix="order-")).deleted == 2

@@ -11,9 +11,9 @@ import pytest
 from allsource.client import Backoff, HandlerFailed, NewEvent, SqliteTable
 from allsource.client.consuming import consumer
 from allsource.cluster.consumer_groups import coordinator
+from allsource.common.groups import parked_index as parked
 from allsource.node.http.groups import routes
 from allsource.node.http.groups.store import ServiceStore
-from allsource.storage.groups import parked_index as parked
 from allsource.storage.model.errors import NoOwner
 from allsource.storage.model.stream_names import groups
 from tests.node.users import grant, listed, token_of, write_users

@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 import aiohttp
 import pytest
 
+from allsource.common.subscriptions.subscription import Subscription
 from allsource.node.http.subscriptions import heartbeat, subscribe
 from allsource.storage.model.reads.subscriptions import Delivery
-from allsource.storage.subscriptions.subscription import Subscription
 from tests.support.followers import PATIENCE_S, Follower, append
 from tests.support.nodes import running
 

@@ -60,7 +60,7 @@ class Store:
 @pytest.fixture
 async def store(servers: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Store]:
     """Each page of a scan examines only one part, or 20 rows of a database."""
-    monkeypatch.setattr("allsource.database.listings.SCANNED_MAX", 20)
+    monkeypatch.setattr("allsource.storage.postgres.listings.SCANNED_MAX", 20)
     monkeypatch.setattr(ids, "WORK_BYTES", 1)
     users = write_users(tmp_path / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
     auth = AuthSettings(users_file=str(users))

@@ -40,7 +40,6 @@ from allsource.node.http.subscriptions import feed
 from allsource.node.http.subscriptions.feed import ServiceFeed
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import REPLAY_BEGUN, parked_stream
-from allsource.storage.subscriptions import ordered as ordered_reads
 from tests.client.consuming.members import until_state
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.http_workers import HttpWorker, call
@@ -750,7 +749,7 @@ async def test_an_ordered_member_tells_its_worker_for_which_partition_it_waits(h
         return await follow(feed, source, *arguments, **options)
 
     monkeypatch.setattr(ServiceFeed, "follow", without_a_leader)
-    monkeypatch.setattr(ordered_reads, "LATE_S", 0.05)
+    monkeypatch.setattr("allsource.storage.ordered_reader.LATE_S", 0.05)
     member = await join(http, ordered=True)
     while not any("partition 3" in warning for warning in member.warnings):
         assert (await member.fetch("10s"))["warnings"]

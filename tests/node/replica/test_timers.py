@@ -10,8 +10,8 @@ import pytest
 
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, ReadTimers
+from allsource.common.appending.causes import HandlerCall
 from allsource.node.replica import timers as node_timers
-from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.interface import Refusal
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.appends.priority import Priority

@@ -20,7 +20,6 @@ from allsource.config.schema import Limits
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import ReadContext
-from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import pack_events
@@ -30,6 +29,7 @@ from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import tag_of
+from allsource.storage.reading.answers import Pages
 from allsource.storage.reading.entries import RecentEntries
 from tests.storage.logs import new_append
 

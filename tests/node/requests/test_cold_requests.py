@@ -31,7 +31,6 @@ from allsource.cluster.protocol.requests import (
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import ReadContext
 from allsource.node.requests.read.cold import ACTIVE_MAX, CONNECTION_MAX, ColdReads
-from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.appends.append import deletion_request
@@ -42,6 +41,7 @@ from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.queries import append_request
 from allsource.storage.pacing import Interrupted
 from allsource.storage.reading import backlog
+from allsource.storage.reading.answers import Pages
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.rocksdb import fetching, pacer
 from allsource.storage.rocksdb.storage import claim_and_open

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from allsource.cluster.protocol.requests import ListStreams, ReadStats, StatsPage, StreamsPage
-from allsource.node.requests.read import pages as module
 from allsource.storage.model.answers import StreamInfo
+from allsource.storage.reading import answers as module
 from tests.node.requests.read_path import Log
 
 

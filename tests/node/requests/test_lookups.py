@@ -20,7 +20,6 @@ from allsource.cluster.protocol.requests import (
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import ReadContext
-from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.appends.append import AppendPart, deletion_request
@@ -45,6 +44,7 @@ from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.queries import append_request
 from allsource.storage.model.reads.finding import FindEvents, Scope
 from allsource.storage.model.stream_names.groups import PARKED
+from allsource.storage.reading.answers import Pages
 from allsource.storage.reading.runs import WORK_BYTES_MAX
 from allsource.storage.reading.timers import timers_at
 from tests.node.requests.read_path import Core

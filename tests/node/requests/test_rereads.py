@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from allsource.cluster.protocol.codec import encode_result
 from allsource.cluster.protocol.requests import ReadStream
 from allsource.config.schema import Limits
-from allsource.node.requests.read.pages import Pages
+from allsource.storage.reading.answers import Pages
 from allsource.storage.reading.reader import Rereads
 from tests.node.requests.read_path import Log
 

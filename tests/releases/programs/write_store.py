@@ -14,9 +14,9 @@ from contextlib import suppress
 
 from allsource.client import Client, NewEvent, OutcomeUnknown
 from allsource.storage.open import open_storage
-from allsource.storage.repository import open_repository
 
 IS_FORMAT_1 = importlib.util.find_spec("allsource.storage.model") is None
+open_repository = importlib.import_module(f"allsource.{'storage.' * IS_FORMAT_1}repository").open_repository
 BINARY = 1
 
 

@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from allsource import InMemoryEventStreamRepository, open_repository
 from allsource.repository import BlockingRepository
 from allsource.storage.embedded import scavenging
 from allsource.storage.model.chunks import ZSTD
@@ -18,7 +19,6 @@ from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.index_rows import label_digest
 from allsource.storage.model.partition import partition_of
-from allsource.storage.repository import InMemoryEventStreamRepository, open_repository
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.deletion_contract import DeletionContract
 from tests.storage.following_contract import numbers, payloads
@@ -62,7 +62,7 @@ async def test_no_file_holds_removed_data_after_scavenging(tmp_path, operation, 
                     ("order{1}", NewEvent("Noted", kept, encoding=BINARY), "any"),
                 ]
             )
-        entry = events._storage.entries_at(partition_of("order{1}"), [4])[0]
+        entry = events._engine._storage.entries_at(partition_of("order{1}"), [4])[0]
         assert entry.parts[0].chunks[0].codec == ZSTD
         if reopens:
             await stack.aclose()
@@ -112,7 +112,7 @@ async def test_an_open_store_expires_and_scavenges_by_itself(tmp_path, monkeypat
     monkeypatch.setattr(scavenging, "INTERVAL_S", 0.001)
     async with open_repository(f"rocksdb://{tmp_path}") as events:
         partition = partition_of("log-1")
-        await until(lambda: not events._storage.entries_at(partition, [2])[0].parts[0].chunks)
+        await until(lambda: not events._engine._storage.entries_at(partition, [2])[0].parts[0].chunks)
         assert payloads(await events.read_stream("log-1")) == [31]
     await until(lambda: asyncio.all_tasks() == tasks)
 
@@ -128,7 +128,7 @@ async def test_a_checkpoint_keeps_its_events_until_its_policies_are_resumed(tmp_
             await events.set_retention(changed)
             assert (await events.scavenge()).expired_events == 0
         await events.resume_retention()
-        assert (await events._scavenger._run(is_thorough=False)).expired_events == 29
+        assert (await events._engine._scavenger._run(is_thorough=False)).expired_events == 29
 
 
 async def test_the_background_purges_the_files_after_an_erasure(tmp_path, monkeypatch):
@@ -185,7 +185,7 @@ async def test_no_read_shows_a_deletion_before_it_is_durable(tmp_path, monkeypat
         for _ in range(200):
             await asyncio.sleep(0)
         assert not any(task.done() for task in tasks)
-        assert events._storage.entries_at(partition_of("a{t}"), [2])[0].parts[0].chunks
+        assert events._engine._storage.entries_at(partition_of("a{t}"), [2])[0].parts[0].chunks
         may_sync.set()
         found = await asyncio.gather(*tasks, return_exceptions=True)
         assert [type(one) for one in found[1:3]] == [NotFound, NotFound]
@@ -211,7 +211,7 @@ async def test_reads_stay_correct_while_the_log_is_rewritten(monkeypatch):
         await asyncio.gather(
             running, *(check(*read, backward) for read in reads for backward in (False, True))
         )
-        assert list(events._storage.verify(partition)) == []
+        assert list(events._engine._storage.verify(partition)) == []
 
 
 async def test_a_stream_is_saved_although_its_new_events_are_deleted_at_once(monkeypatch):
@@ -260,7 +260,7 @@ async def test_interrupted_retention_continues_after_the_store_is_reopened(tmp_p
         steps = count()
         async with open_repository(address) as events:
             with suppress(InterruptedError):
-                await events._scavenger.run_if_due()
+                await events._engine._scavenger.run_if_due()
             if payloads(await events.read_stream("sensor-1")) == [3]:
                 return
     pytest.fail("no run has reached the last policy")

@@ -25,9 +25,9 @@ from random import Random
 
 import pytest
 
+from allsource import open_repository
 from allsource.storage.model.partition import PARTITION_COUNT, partition_of
 from allsource.storage.open import open_storage
-from allsource.storage.repository import open_repository
 from tests.seeds import draw_seed
 from tests.support.postgres import open_postgres
 
@@ -39,7 +39,7 @@ APPENDER = """
 import asyncio, sys
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.events import NewEvent
-from allsource.storage.repository import open_repository
+from allsource import open_repository
 
 async def main():
     async with open_repository(sys.argv[1]) as events:

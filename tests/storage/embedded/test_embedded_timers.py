@@ -6,12 +6,11 @@ from random import Random
 
 import pytest
 
-from allsource import NewEvent, Timer, open_repository
+from allsource import InMemoryEventStreamRepository, NewEvent, Timer, open_repository
 from allsource.storage.embedded import scavenging
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.partition import partition_of
-from allsource.storage.repository import InMemoryEventStreamRepository
 from tests.storage.repository_backend import Clock
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
 from tests.storage.timer_log_contract import records_in
@@ -23,7 +22,7 @@ pytestmark = pytest.mark.long
 async def test_a_timer_that_came_due_while_the_store_was_closed_fires_once(tmp_path):
     clock, tasks = Clock(), asyncio.all_tasks()
     events = open_repository(f"rocksdb://{tmp_path}")
-    events._clock_us = clock
+    events._engine._clock_us = clock
     async with events:
         await events.append("a", event(), timers=[timer("hour", timedelta(hours=1)), timer("distant")])
         assert await names(events, "a") == ["hour", "distant"]
@@ -60,11 +59,11 @@ async def test_a_corrupt_partition_does_not_hold_up_the_timers_of_others(monkeyp
     monkeypatch.setattr("allsource.storage.embedded.firing.AFTER_FAILURE_S", 0.01)
     damaged, intact = sorted("ab", key=partition_of)
     clock, events = Clock(), open_repository("memory://")
-    events._clock_us = clock
+    events._engine._clock_us = clock
     async with events:
         for stream in (damaged, intact):
             await events.append(stream, [], timers=[timer("t", timedelta(milliseconds=10))])
-        original = getattr(events._storage, lookup)
+        original = getattr(events._engine._storage, lookup)
 
         def failing(partition, *arguments):
             if partition == partition_of(damaged):
@@ -72,7 +71,7 @@ async def test_a_corrupt_partition_does_not_hold_up_the_timers_of_others(monkeyp
             return original(partition, *arguments)
 
         with monkeypatch.context() as patch:
-            patch.setattr(type(events._storage), lookup, staticmethod(failing))
+            patch.setattr(type(events._engine._storage), lookup, staticmethod(failing))
             clock.now += timedelta(hours=1)
             assert len(await after_firing(events, intact)) == 1
             assert await names(events, damaged) == ["t"]
@@ -83,14 +82,14 @@ async def test_a_corrupt_partition_does_not_hold_up_the_timers_of_others(monkeyp
 async def test_a_failed_firing_postpones_only_its_own_partition(monkeypatch, caplog):
     monkeypatch.setattr("allsource.storage.embedded.firing.AFTER_FAILURE_S", 3600)
     async with open_repository("memory://") as events:
-        append = events._firing._append
+        append = events._engine._firing._append
 
         async def fail_at_a(request):
             if request.parts[0].stream == "a":
                 raise Corrupt("a damaged index")
             return await append(request)
 
-        monkeypatch.setattr(events._firing, "_append", fail_at_a)
+        monkeypatch.setattr(events._engine._firing, "_append", fail_at_a)
         await events.append("a", [], timers=[timer("t", timedelta(0))])
         await until(lambda: "a damaged index" in caplog.text)
         await events.append("b", [], timers=[timer("t", timedelta(0))])
@@ -103,7 +102,7 @@ async def test_superseded_timer_records_are_removed_in_the_background(monkeypatc
         for name in "abc":
             await events.append("a", [], timers=[timer(name)])
         async with asyncio.timeout(DEADLINE_S):
-            while len(records_in(events._storage.entries(partition_of("a"), 1, 99, 1 << 20))) > 1:  # noqa: ASYNC110
+            while len(records_in(events._engine._storage.entries(partition_of("a"), 1, 99, 1 << 20))) > 1:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         assert await names(events, "a") == ["a", "b", "c"]
 
@@ -138,17 +137,17 @@ async def test_a_process_whose_clock_is_ahead_fires_nothing_early_in_postgres(po
     async with open_repository(postgres_url) as events:
         await events.append("a", [], timers=[timer("now", NOW), timer("hour", timedelta(hours=1))])
         await events.append("b", [], timers=[timer("hour", timedelta(hours=1))])
-        true_us = events._clock_us
-        events._clock_us = lambda: true_us() + 86_400 * 10**6
-        await events._firing._round(await events._firing._now_us())
+        true_us = events._engine._clock_us
+        events._engine._clock_us = lambda: true_us() + 86_400 * 10**6
+        await events._engine._firing._round(await events._engine._firing._now_us())
         assert len(await after_firing(events, "a", "hour")) == 1
         assert await names(events, "b") == ["hour"]
 
 
 async def test_a_delay_from_a_process_whose_clock_is_behind_is_not_shortened_in_postgres(postgres_url):
     async with open_repository(postgres_url) as events:
-        true_us = events._clock_us
-        events._clock_us = lambda: true_us() - 86_400 * 10**6
+        true_us = events._engine._clock_us
+        events._engine._clock_us = lambda: true_us() - 86_400 * 10**6
         began_us = true_us()
         await events.append("a", [], timers=[timer("hour", timedelta(hours=1))])
         (pending,) = await events.timers("a")
@@ -175,6 +174,8 @@ async def test_the_removal_of_a_stream_with_only_timers_has_the_current_time(ope
     async with InMemoryEventStreamRepository() as events:
         first = await events.append("a", [], timers=[timer("t", labels=["ada"])])
         await getattr(events, operation)(["ada"] if operation == "erase_by_label" else "a")
-        times = [each.timestamp_us for each in events._storage.entries(first.partition, 1, 99, 1 << 20)]
+        times = [
+            each.timestamp_us for each in events._engine._storage.entries(first.partition, 1, 99, 1 << 20)
+        ]
         assert times == sorted(times)
         assert times[-1] > first.timestamp_us

@@ -12,9 +12,8 @@ from socket import socketpair
 import pytest
 
 from allsource import BlockingRepository, Condition, Match, NewEvent, StreamAppend, Timer, open_repository
-from allsource.storage.embedded import group_sync, log_repository
+from allsource.storage.embedded import group_sync, log_engine
 from allsource.storage.embedded.group_sync import LONE_SYNCS_MIN, QUICK_US
-from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.log_writer import ENTRY_APPENDS_MAX
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import ZSTD, pack_events
@@ -31,6 +30,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.partition import PARTITION_COUNT, deletions_stream, partition_of
 from allsource.storage.model.times import as_datetime
+from tests.support.backends import log_repository
 from tests.waiting import DEADLINE_S, block_calls, until
 
 
@@ -95,14 +95,14 @@ async def outcomes(*calls):
 
 
 async def test_concurrent_appends_share_one_write_and_one_sync(disk):
-    async with LogRepository(lambda: disk) as events:
+    async with log_repository(lambda: disk) as events:
         results = await asyncio.gather(*(events.append(f"s-{n}", event()) for n in range(64)))
         assert (len(disk.writes), len(disk.syncs)) == (1, 1)
         assert len(disk.last_entries()) == len({result.partition for result in results})
 
 
 async def test_appends_of_one_write_build_on_each_other_in_small_entries(disk):
-    async with LogRepository(lambda: disk) as events:
+    async with log_repository(lambda: disk) as events:
         sent = [event() for _ in range(2 * ENTRY_APPENDS_MAX + 1)]
         results = await asyncio.gather(*(events.append("a{t}", each, n) for n, each in enumerate(sent)))
         assert len(disk.writes) == 1
@@ -114,7 +114,7 @@ async def test_appends_of_one_write_build_on_each_other_in_small_entries(disk):
 
 
 async def test_a_decision_sees_the_appends_that_are_not_written_yet(disk):
-    async with LogRepository(lambda: disk) as events:
+    async with log_repository(lambda: disk) as events:
         sent, unused = event(), Condition(Match(["seat"]))
         first, again = await outcomes(events.append("a", sent, 0), events.append("a", sent, 0))
         assert (again.duplicate, again.first_position) == (True, first.first_position)
@@ -135,7 +135,7 @@ async def test_a_decision_sees_the_appends_that_are_not_written_yet(disk):
 
 
 async def test_a_failed_write_fails_its_appends_and_decides_nothing(disk):
-    async with LogRepository(lambda: disk) as events:
+    async with log_repository(lambda: disk) as events:
         disk.refusals, sent = 1, event()
         one, other, rival = await outcomes(
             events.append("a", event(), 0), events.append("b", sent, 0), events.append("a", event(), 0)
@@ -145,7 +145,7 @@ async def test_a_failed_write_fails_its_appends_and_decides_nothing(disk):
 
 
 async def test_a_cancelled_caller_leaves_no_gap(disk):
-    async with LogRepository(lambda: disk) as events:
+    async with log_repository(lambda: disk) as events:
         first, second = (asyncio.create_task(events.append("a", event(), n)) for n in range(2))
         await asyncio.sleep(0)
         first.cancel()
@@ -155,7 +155,7 @@ async def test_a_cancelled_caller_leaves_no_gap(disk):
 
 async def test_delays_and_given_times_survive_later_appends_of_the_write(disk):
     clock = count(10**15, 10)
-    async with LogRepository(lambda: disk, clock_us=lambda: next(clock)) as events:
+    async with log_repository(lambda: disk, clock_us=lambda: next(clock)) as events:
         given, timed, later = await asyncio.gather(
             events.append_many([StreamAppend("a", event())], timestamp=as_datetime(5)),
             events.append("a", event(), timers=[Timer("t", timedelta(seconds=1), event())]),
@@ -168,7 +168,7 @@ async def test_delays_and_given_times_survive_later_appends_of_the_write(disk):
 
 @pytest.mark.parametrize("make", [event, large, many])
 async def test_closing_stores_the_appends_that_have_begun(disk, make):
-    async with LogRepository(lambda: disk) as events:
+    async with log_repository(lambda: disk) as events:
         appending = asyncio.create_task(events.append("a", make()))
         await asyncio.sleep(0)
     assert ((await appending).first_position, len(disk.writes)) == (1, 1)
@@ -181,7 +181,7 @@ def run_alone(disk: Disk, scenario) -> None:
     """Run `scenario` on a new loop of asyncio, after a lone caller has begun to sync there."""
 
     async def main() -> None:
-        async with LogRepository(lambda: disk) as events:
+        async with log_repository(lambda: disk) as events:
             for _ in range(LONE_SYNCS_MIN + 1):
                 await events.append("a", event())
             assert disk.syncs == ["thread"] * LONE_SYNCS_MIN + ["loop"]
@@ -248,7 +248,7 @@ def test_a_sync_that_is_interrupted_on_the_loop_is_left_to_the_thread(disk):
 
 
 def test_the_blocking_repository_syncs_on_its_own_loop(disk):
-    with BlockingRepository(LogRepository(lambda: disk)) as events:
+    with BlockingRepository(log_repository(lambda: disk)) as events:
         for _ in range(10 * LONE_SYNCS_MIN):
             events.append("a", event())
         assert "loop" in disk.syncs
@@ -258,12 +258,12 @@ def test_the_blocking_repository_syncs_on_its_own_loop(disk):
 
 
 async def test_reads_run_and_later_appends_wait_while_a_large_event_is_compressed(disk, monkeypatch):
-    begun, go_on = block_calls(monkeypatch, log_repository, "compress_chunks")
+    begun, go_on = block_calls(monkeypatch, log_engine, "compress_chunks")
 
     def huge():
         return [NewEvent.json("Tested", "x" * 100_000) for _ in range(3)]
 
-    async with LogRepository(lambda: disk) as events:
+    async with log_repository(lambda: disk) as events:
         await events.append("b", event())
         sent = huge()
         calls = (
@@ -289,14 +289,14 @@ async def test_reads_run_and_later_appends_wait_while_a_large_event_is_compresse
 
 
 async def test_other_tasks_run_between_the_chunks_that_are_compressed(disk, monkeypatch):
-    turns, at_each_chunk, compress = 0, [], log_repository.compress_chunks
+    turns, at_each_chunk, compress = 0, [], log_engine.compress_chunks
 
     def counted(chunks):
         at_each_chunk.append(turns)
         return compress(chunks)
 
-    monkeypatch.setattr(log_repository, "compress_chunks", counted)
-    async with LogRepository(lambda: disk) as events:
+    monkeypatch.setattr(log_engine, "compress_chunks", counted)
+    async with log_repository(lambda: disk) as events:
         appending = asyncio.create_task(events.append("a", sent := large()))
         while not appending.done():
             turns += 1
@@ -335,7 +335,7 @@ async def test_a_large_append_that_is_cancelled_at_any_step_is_atomic(steps):
 
 
 async def test_the_steps_do_not_change_the_stored_chunks(disk):
-    async with LogRepository(lambda: disk) as events:
+    async with log_repository(lambda: disk) as events:
         parts = {"a{t}": many(2500), "b{t}": many(3), "c{t}": many(1025)}
         await events.append_many([StreamAppend(stream, sent) for stream, sent in parts.items()])
         (entry,) = disk.last_entries()
@@ -344,7 +344,7 @@ async def test_the_steps_do_not_change_the_stored_chunks(disk):
 
 @pytest.mark.parametrize("make", [large, many])
 async def test_an_invalid_large_append_is_rejected_and_holds_nothing_up(disk, make):
-    async with LogRepository(lambda: disk) as events:
+    async with log_repository(lambda: disk) as events:
         refused, stored = await outcomes(events.append("a", make() * 2), events.append("a", event(), 0))
         assert (type(refused), stored.first_position) == (InvalidRequest, 1)
 
@@ -368,7 +368,7 @@ async def test_no_append_overtakes_the_search_for_a_condition(monkeypatch, first
 
 
 def test_a_write_from_another_loop_fails_at_once_and_stores_nothing(disk):
-    events = LogRepository(lambda: disk)
+    events = log_repository(lambda: disk)
     with asyncio.Runner() as own:
         own.run(events.__aenter__())
         try:
@@ -463,8 +463,8 @@ def test_a_loop_that_ends_with_large_appends_in_flight_blocks_no_later_one():
 
 
 async def test_a_second_loop_does_not_wait_behind_a_large_append(disk, monkeypatch):
-    begun, go_on = block_calls(monkeypatch, log_repository, "compress_chunks")
-    async with LogRepository(lambda: disk) as events:
+    begun, go_on = block_calls(monkeypatch, log_engine, "compress_chunks")
+    async with log_repository(lambda: disk) as events:
         large = asyncio.create_task(events.append("a", [NewEvent.json("T", "x" * 300_000)]))
         await until(begun.is_set)
         try:

@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from allsource import PostgresEventStreamRepository as Repository
 from allsource.storage.embedded import scavenging
 from allsource.storage.model.deletion import deletions
 from allsource.storage.model.deletion.retention import RetentionPolicy
@@ -19,7 +20,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
 from allsource.storage.postgres.target import parse_target
 from tests.storage.contract import P
 from tests.storage.repository_backend import Clock

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from allsource import PostgresEventStreamRepository as Repository
 from allsource.database.store import Store
 from allsource.storage.embedded import scavenging
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
@@ -18,7 +19,6 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names import groups
 from allsource.storage.postgres import group_positions, leases, stored_errors
 from allsource.storage.postgres.pool import Pool
-from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
 from allsource.storage.postgres.target import parse_target
 from tests.storage.postgres_proxies import pgbouncer
 from tests.support.postgres import sql

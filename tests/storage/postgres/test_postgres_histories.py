@@ -9,14 +9,14 @@ from itertools import count
 
 import pytest
 
+from allsource import open_repository
 from allsource.eventsourcing.context import BoundedContext
-from allsource.storage.embedded.stream_repository import feed_of, history_after
+from allsource.repository.api import feed_of, history_after
 from allsource.storage.model.errors import ConditionFailed, HistoryChanged, Unavailable
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.repository import open_repository
 from tests.pyeventsourcing.events import stored
 from tests.storage.postgres_proxies import Relay, pgbouncer
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
@@ -184,7 +184,7 @@ async def test_a_clean_restart_is_told_from_a_crash(server, schema, url):
             server.restart(gently=gently)
             await asyncio.gather(*[append(events, "New", stream=f"s-{number}") for number in range(4)])
             assert await fork_count(events) == forks
-        assert not events._pool.histories.forks[1].is_from_dump, "that would suspend retention"
+        assert not events._engine._pool.histories.forks[1].is_from_dump, "that would suspend retention"
         _, restart, crash = await feed_of(events).lineage(EventSource("partition", 0))
         assert (restart.is_intact, crash.is_intact) == (True, False)
 
@@ -240,7 +240,9 @@ async def test_a_dump_is_recognized_on_a_new_server_that_assigns_the_same_object
             new.psql(f"CREATE SCHEMA {schema};\n{dump}")
             object_ids.add(new.psql(f"SELECT '{schema}.meta'::regclass::oid"))
             async with open_repository(f"{new.dsn}&schema={schema}") as events:
-                assert [fork.is_from_dump for fork in events._pool.histories.forks] == [True] * restores
+                assert [fork.is_from_dump for fork in events._engine._pool.histories.forks] == [
+                    True
+                ] * restores
             dump = new.dump(schema)
     assert len(object_ids) == 1
 

@@ -4,15 +4,16 @@ import asyncio
 from contextlib import ExitStack
 from datetime import timedelta
 from time import monotonic
+from unittest import mock
 
 import pytest
 
-from allsource import Client, Mark, NewEvent, Timer
+from allsource import Client, Mark, NewEvent, PostgresEventStreamRepository, Timer
 from allsource.client.client import without_maintenance
 from allsource.outbox.databases import database_of
 from allsource.storage.model.errors import OutcomeUnknown, Unavailable, WrongExpectedVersion
 from allsource.storage.postgres import driver_internals, liveness
-from allsource.storage.postgres.repository import PostgresEventStreamRepository
+from allsource.storage.postgres.engine import PostgresEngine
 from allsource.storage.postgres.target import parse_target
 from tests.storage.postgres_links import Link
 from tests.storage.postgres_proxies import Relay, pgbouncer
@@ -25,10 +26,9 @@ pytestmark = pytest.mark.postgres
 class Patient(PostgresEventStreamRepository):
     """No timeout of its own or of the server ends a wait during a test."""
 
-    _frozen_s = 10 * DEADLINE_S
-
     def __init__(self, url):
-        super().__init__(url, statement_timeout_s=10 * DEADLINE_S, acquire_timeout_s=DEADLINE_S)
+        with mock.patch.object(PostgresEngine, "_frozen_s", 10 * DEADLINE_S):
+            super().__init__(url, statement_timeout_s=10 * DEADLINE_S, acquire_timeout_s=DEADLINE_S)
 
 
 @pytest.fixture(autouse=True)
@@ -59,23 +59,23 @@ def through(gateway, url):
 
 async def test_one_check_replaces_all_forgotten_connections(gateway, own_url, checks):
     async with asyncio.timeout(DEADLINE_S), Patient(through(gateway, own_url)) as events:
-        await events._stop_background_work()
-        await asyncio.gather(*[events._pool.fetch("SELECT pg_sleep(0.1)") for _ in range(4)])
+        await events._engine._stop_background_work()
+        await asyncio.gather(*[events._engine._pool.fetch("SELECT pg_sleep(0.1)") for _ in range(4)])
         gateway.forget()
         await events.append("a", new(), 0)
-        await asyncio.gather(*[events._pool.fetch("SELECT pg_sleep(0.1)") for _ in range(4)])
+        await asyncio.gather(*[events._engine._pool.fetch("SELECT pg_sleep(0.1)") for _ in range(4)])
     assert checks.count(True) == 1
 
 
 async def test_a_slow_statement_keeps_its_connection(gateway, own_url, checks):
     async with asyncio.timeout(DEADLINE_S), Patient(through(gateway, own_url)) as events:
-        await events._stop_background_work()
+        await events._engine._stop_background_work()
 
         async def work(connection):
             while not checks:
                 await connection.execute("SELECT pg_sleep(2)")
 
-        await events._pool.transaction(work)
+        await events._engine._pool.transaction(work)
     assert not any(checks)
 
 
@@ -97,8 +97,8 @@ async def test_a_connection_that_responds_during_a_slow_check_is_kept(own_url, m
             await liveness.repeating(lambda: connection.execute("SELECT pg_sleep(1)"))
 
     async with asyncio.timeout(DEADLINE_S), Patient(own_url) as events:
-        await events._stop_background_work()
-        async with events._pool.connection() as connection:
+        await events._engine._stop_background_work()
+        async with events._engine._pool.connection() as connection:
             monkeypatch.setattr(liveness, "SILENT_S", 0.05)
             monkeypatch.setattr(liveness, "_is_running", is_queued)
             monkeypatch.setattr(liveness, "_size", lambda _: 0)
@@ -116,7 +116,7 @@ async def test_the_locks_of_a_dead_connection_are_released(postgres_server, own_
                 await connection.execute("SELECT 'locked'")
 
             gateway.forgets_at = b"'locked'"
-            await events._pool.transaction(lock)
+            await events._engine._pool.transaction(lock)
             assert gateway.forgets_at is None
 
 
@@ -131,7 +131,7 @@ async def link(postgres_server, monkeypatch):
 @pytest.fixture
 async def events(link, own_url):
     async with Patient(through(link, own_url)) as events:
-        await events._stop_background_work()
+        await events._engine._stop_background_work()
         await events.append("a", new(), 0)
         yield events
 
@@ -171,7 +171,7 @@ async def test_each_kind_of_write_recognizes_its_own_commit(link, events, write)
 async def test_only_a_conflict_shows_that_a_lost_commit_has_failed(
     link, events, monkeypatch, error, raised
 ):
-    transact = events._transact
+    transact = events._engine._transact
 
     async def fail_after_the_loss(*arguments, **options):
         if link.lost:
@@ -193,7 +193,7 @@ async def test_an_append_ends_although_each_attempt_is_late(link, events, text):
 
 async def test_a_commit_that_nobody_repeats_keeps_its_connection(link, events):
     link.delays[b"COMMIT"] = 1.0
-    assert await events._pool.transaction(lambda connection: connection.fetchval("SELECT 7")) == 7
+    assert await events._engine._pool.transaction(lambda connection: connection.fetchval("SELECT 7")) == 7
 
 
 async def test_slow_uploads_keep_their_connections(link, own_url):

@@ -7,11 +7,11 @@ from typing import Any
 import asyncpg
 import pytest
 
+from allsource import PostgresEventStreamRepository
 from allsource.storage.model.errors import InvalidRequest, Overloaded, StorageFault
 from allsource.storage.model.events import NewEvent
 from allsource.storage.postgres import migrate
 from allsource.storage.postgres.driver import connect
-from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.target import parse_target
 from tests.support.postgres import sql, wait_for
 from tests.waiting import DEADLINE_S

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
+from allsource import PostgresEventStreamRepository
 from allsource.config.schema import Limits
-from allsource.database import deleted_counts
-from allsource.database.pages import stream_ranges
 from allsource.database.store import Store
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.appends.append import AppendRequest, append_part, check_append
@@ -24,13 +23,20 @@ from allsource.storage.model.reads.pages import ReadStream, ReadTag
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.timers import SetTimer
 from allsource.storage.model.times import as_datetime
-from allsource.storage.postgres import deleting, group_positions, log_indexes, log_tables, scavenging
+from allsource.storage.postgres import (
+    deleted_counts,
+    deleting,
+    group_positions,
+    log_indexes,
+    log_tables,
+    scavenging,
+)
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.group_commit import SmallAppend, read_timers, store_all
 from allsource.storage.postgres.histories import Histories
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.overlay import Layer, Rewritten
-from allsource.storage.postgres.repository import PostgresEventStreamRepository
+from allsource.storage.postgres.pages import stream_ranges
 from allsource.storage.postgres.searching import LOOKUPS_MAX, search
 from allsource.storage.postgres.target import parse_target
 
@@ -140,7 +146,7 @@ async def check(connection: Any, operations: Operations, grow: str, tables: str,
 @pytest.mark.parametrize("analyzed_at", [None, 0, 1, 5])
 async def test_a_repository(connection: Any, postgres_url: str, analyzed_at: int | None) -> None:
     events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
-    events._pool = OneConnection(connection)  # type: ignore[assignment]
+    events._engine._pool = OneConnection(connection)  # type: ignore[assignment]
     events.freshness.is_required = False
     numbers, retried = count(1), NewEvent.json("Rare")
     middle = as_datetime(ROWS // 2 * 1_000_000)
@@ -230,7 +236,7 @@ GROW_LABELS = f"""
 
 async def test_reads_by_label(connection: Any, postgres_url: str) -> None:
     events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
-    events._pool = OneConnection(connection)  # type: ignore[assignment]
+    events._engine._pool = OneConnection(connection)  # type: ignore[assignment]
     events.freshness.is_required = False
     common, middle_us = "common" * 20, ROWS // 2 * 1_000_000
     await events.append("z{t}", NewEvent.json("Rare"), labels=["rare"])
@@ -272,7 +278,7 @@ async def test_a_repository_with_deletions(
     connection: Any, postgres_url: str, analyzed_at: int | None
 ) -> None:
     events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
-    events._pool = OneConnection(connection)  # type: ignore[assignment]
+    events._engine._pool = OneConnection(connection)  # type: ignore[assignment]
     events.freshness.is_required = False
     numbers, retried, middle = count(1), NewEvent.json("Rare"), as_datetime(ROWS // 2 * 1_000_000)
     async with connection.transaction():
@@ -297,8 +303,8 @@ async def test_a_repository_with_deletions(
         "info of a deleted stream": lambda: events.get_stream_info("gone{t}"),
         "page of streams": lambda: events.list_streams(prefix="m", after=name(ROWS // 2), limit=3),
         "streams of a partition": lambda: events.get_streams_by_partition(PARTITION, limit=3),
-        "end of a stream": lambda: events._newest(EventSource("stream", PARTITION, LONG)),
-        "end of a tag": lambda: events._newest(EventSource("tag", PARTITION, "t")),
+        "end of a stream": lambda: events._engine.newest(EventSource("stream", PARTITION, LONG)),
+        "end of a tag": lambda: events._engine.newest(EventSource("tag", PARTITION, "t")),
         "count by prefix": fetch(deleted_counts._COUNT, PARTITION, 200_001, 201_000, ["z"]),
         "forget": lambda: deleting.forget(connection, 1, 1),
         "forget an append": lambda: deleting.forget_append(connection, PARTITION, 200_000 + ROWS // 2, 0),

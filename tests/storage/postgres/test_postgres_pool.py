@@ -2,13 +2,15 @@
 
 import asyncio
 from contextlib import ExitStack, suppress
+from unittest import mock
 
 import pytest
 
+from allsource import PostgresEventStreamRepository
 from allsource.storage.model.errors import OutcomeUnknown, StorageFault, Unavailable
 from allsource.storage.postgres import pool
+from allsource.storage.postgres.engine import PostgresEngine
 from allsource.storage.postgres.failures import connection_errors
-from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from tests.storage.postgres_proxies import pgbouncer
 from tests.storage.postgres_server import DEADLINE_S
 from tests.storage.repository_contract import new
@@ -41,7 +43,9 @@ async def test_pool_size_in_the_address_limits_all_connections(own_url, monkeypa
 
 
 class Impatient(PostgresEventStreamRepository):
-    _frozen_s = 1.5
+    def __init__(self, url, **options):
+        with mock.patch.object(PostgresEngine, "_frozen_s", 1.5):
+            super().__init__(url, **options)
 
 
 async def append(events, version):

@@ -10,6 +10,7 @@ from secrets import token_hex
 import asyncpg
 import pytest
 
+from allsource import PostgresEventStreamRepository as Repository
 from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.deletion import deletions
 from allsource.storage.model.entry import EVENTS, make_entry
@@ -19,7 +20,6 @@ from allsource.storage.model.index_rows import label_digest
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.postgres import planner_statistics, purging
 from allsource.storage.postgres.driver import connect
-from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
 from allsource.storage.postgres.target import parse_target
 from tests.storage.contract import P
 from tests.storage.postgres_proxies import pgbouncer

@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from allsource import EventStreamRepository, PostgresEventStreamRepository, open_repository
 from allsource.cli.drill.history import ACKNOWLEDGED
 from allsource.config.schema import Limits
 from allsource.storage.model.answers import StreamAppend
@@ -34,9 +35,8 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.driver import connect
-from allsource.storage.postgres.repository import TRIES, PostgresEventStreamRepository
+from allsource.storage.postgres.engine import TRIES
 from allsource.storage.postgres.target import parse_target
-from allsource.storage.repository import EventStreamRepository, open_repository
 from tests.seeds import draw_seed
 from tests.storage.clock_contract import EmbeddedClockContract
 from tests.storage.competing_writers import MANY, ONE, PROCESSES, CompetingWriters
@@ -61,12 +61,12 @@ class PostgresRepositoryBackend:
     def make(self, *, limits: Limits | None = None, clock: Clock | None = None) -> EventStreamRepository:
         made = PostgresEventStreamRepository(self._url, limits=limits)
         if clock is not None:
-            made._clock_us, made._server_us = clock, AsyncMock(side_effect=clock)
+            made._engine._clock_us, made._server_us = clock, AsyncMock(side_effect=clock)
         return made
 
     async def kill(self, events: EventStreamRepository) -> EventStreamRepository | None:
         assert isinstance(events, PostgresEventStreamRepository)
-        events._pool.terminate()
+        events._engine._pool.terminate()
         return self.make()
 
     def reopens(self) -> bool:
@@ -232,7 +232,7 @@ async def test_a_full_disk_is_reported_and_reads_continue(own_url: str, other: A
 
 async def test_an_exhausted_pool_rejects_requests(own_url: str) -> None:
     async with repository(own_url, pool_size=1, acquire_timeout_s=BUSY_S) as events:
-        async with events._pool.connection():
+        async with events._engine._pool.connection():
             with pytest.raises(Overloaded, match="the pool has 1"):
                 await events.append_to_stream("a", new())
         with pytest.raises(NotFound):
@@ -297,10 +297,10 @@ async def test_an_unusable_cached_connection_is_replaced(
     own_url: str, other: Any, fate: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with repository(own_url, pool_size=1) as events:
-        await events._firing.close()  # it polls for timers on the same connection
+        await events._engine._firing.close()  # it polls for timers on the same connection
         if fate == "old":
             monkeypatch.setattr("allsource.storage.postgres.pool.IDLE_S", 0)
-        pool, ended = events._pool, asyncio.Event()
+        pool, ended = events._engine._pool, asyncio.Event()
         before = await pool.fetch("SELECT pg_backend_pid()")
         pool._kept.add_termination_listener(lambda _: ended.set())
         if fate == "ended":
@@ -317,7 +317,7 @@ async def test_closing_waits_for_requests_in_flight(own_url: str, other: Any) ->
         await somebody_waits(other)
         closing = asyncio.create_task(events.__aexit__(None, None, None))
         async with asyncio.timeout(DEADLINE_S):
-            while events._pool._pool is not None:  # closing first stops the background work
+            while events._engine._pool._pool is not None:  # closing first stops the background work
                 await other.execute("SELECT 1")
         assert not closing.done()
         await other.execute("COMMIT")
@@ -330,13 +330,13 @@ async def test_closing_waits_for_requests_in_flight(own_url: str, other: Any) ->
 async def test_a_connection_cancelled_during_commit_is_not_reused(own_url: str, other: Any) -> None:
     await wait_in_commit(other)
     async with repository(own_url, pool_size=1) as events:
-        before = await events._pool.fetch("SELECT pg_backend_pid()")
+        before = await events._engine._pool.fetch("SELECT pg_backend_pid()")
         append = asyncio.create_task(events.append_to_stream("a", new()))
         await somebody_waits(other)
         append.cancel()
         with pytest.raises(asyncio.CancelledError):
             await append
-        assert await events._pool.fetch("SELECT pg_backend_pid()") != before
+        assert await events._engine._pool.fetch("SELECT pg_backend_pid()") != before
         await other.execute("SELECT pg_advisory_unlock(7)")
         assert (await events.append_to_stream("a", new())).first_position in (1, 2)
 

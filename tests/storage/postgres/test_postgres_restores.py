@@ -8,11 +8,10 @@ from itertools import count
 
 import pytest
 
-from allsource import Client, HistoryChanged, NewEvent, RetentionPolicy, Timer
+from allsource import Client, HistoryChanged, NewEvent, RetentionPolicy, Timer, open_repository
 from allsource.database.store import Store
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.recovery import restores
-from allsource.storage.repository import open_repository
 from tests.storage.postgres_proxies import Relay
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
 from tests.support.cursors import STREAM, check_cursors, cursors, follow, write
@@ -44,7 +43,7 @@ async def poll(events):
     async with asyncio.timeout(DEADLINE_S):
         while True:
             try:
-                return await events._timer_time_us()
+                return await events._engine._timer_time_us()
             except Unavailable:
                 await asyncio.sleep(0.02)
 
@@ -78,7 +77,7 @@ async def test_the_command_suspends_a_base_backup_until_it_is_resumed(server, ur
         await events.append("order-3", [], timers=[Timer("now", timedelta(), NewEvent.json("Due"))])
         server.restart(gently=True)
         await poll(events)
-        await events._firing._round(await events._firing._now_us())
+        await events._engine._firing._round(await events._engine._firing._now_us())
         assert len(await events.timers("order-3")) == 1
         await events.resume_retention()
         assert await fires(events)
@@ -116,7 +115,7 @@ async def test_after_a_crash_timers_fire_and_retention_waits_for_a_while(
     url = url.replace("postgres@", "plain@")
 
     async def events_after_a_run(events):
-        await events._scavenger._run(is_thorough=False)
+        await events._engine._scavenger._run(is_thorough=False)
         return len(await events.read_stream("log"))
 
     async with open_repository(url) as events:

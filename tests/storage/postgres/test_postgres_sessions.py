@@ -11,6 +11,7 @@ from time import monotonic, sleep
 import asyncpg
 import pytest
 
+from allsource import PostgresEventStreamRepository, open_repository
 from allsource.client.read_models.tables import PostgresTable
 from allsource.node.replica.exit import is_temporary
 from allsource.storage.model.errors import (
@@ -23,10 +24,8 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.events import NewEvent
-from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.storage import PostgresStorage
 from allsource.storage.postgres.target import parse_target
-from allsource.storage.repository import open_repository
 from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
 from tests.storage.postgres_proxies import Relay, pgbouncer
@@ -346,7 +345,7 @@ async def test_calls_end_when_the_server_goes_silent(
                 relay.go_silent()
 
             with pytest.raises(OutcomeUnknown):
-                await events._pool.transaction(silenced)
+                await events._engine._pool.transaction(silenced)
             for call in (lambda: events.append_to_stream("a", new()), lambda: events.read_stream("a")):
                 relay.server = postgres_server
                 await events.append_to_stream("a", new())
@@ -370,7 +369,7 @@ async def test_opening_ends_when_the_server_goes_silent(
 
         events = PostgresEventStreamRepository(f"{relay.url}&connect_timeout=1")
         with pytest.raises(Unavailable):
-            await asyncio.wait_for(events._pool.open(migrate), DEADLINE_S)
+            await asyncio.wait_for(events._engine._pool.open(migrate), DEADLINE_S)
 
 
 async def test_an_append_replaces_a_session_that_just_ended(own_url: str) -> None:

@@ -4,11 +4,11 @@ import socket
 
 import pytest
 
+from allsource import open_repository
 from allsource.config.connection_string import parameters_of
 from allsource.storage.model.errors import StorageFault, Unavailable
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.target import parse_target, with_schema
-from allsource.storage.repository import open_repository
 from tests.storage.postgres_proxies import Relay
 from tests.storage.postgres_server import PostgresServer
 from tests.storage.repository_contract import new
@@ -105,5 +105,5 @@ async def test_a_silent_first_host_does_not_use_up_the_time_of_the_second(
         async with open_repository(f"{address} schema=second_host") as events:
             assert events.target.servers[0].port == str(relay.port)
             events.target.servers.reverse()
-            events._pool._acquire_timeout_s = 0.5
+            events._engine._pool._acquire_timeout_s = 0.5
             assert (await events.append_to_stream("a", new())).first_position == 1

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from allsource import PostgresEventStreamRepository
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import EVENTS, make_entry
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.postgres import projection
-from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.storage import PostgresStorage
 from allsource.storage.postgres.tables import (
     JSONB_BYTES_MAX,

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from allsource import RocksDBEventStreamRepository, open_repository
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.files.format import read_format
 from allsource.storage.model.errors import ForeignDirectory, NotFound, StorageFault
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite, forks_in
 from allsource.storage.model.partition import partition_of
-from allsource.storage.repository import RocksDBEventStreamRepository, open_repository
 from allsource.storage.rocksdb import adoption as rocksdb_adoption
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import PARTITIONS

@@ -13,10 +13,10 @@ from random import Random
 
 import pytest
 
+from allsource import RocksDBEventStreamRepository
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt, ForeignDirectory
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.repository import RocksDBEventStreamRepository
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.releases.builds import FORMAT_2, build_of
 from tests.storage.contract import PARTITIONS, check_equal
@@ -35,7 +35,7 @@ from pathlib import Path
 from allsource.storage.model.entry import decode_entry
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.repository import RocksDBEventStreamRepository
+from allsource import RocksDBEventStreamRepository
 from allsource.storage.rocksdb.storage import claim_and_open
 
 def node(rounds, partitions):
@@ -57,7 +57,7 @@ async def repository(streams, payloads):
     async with RocksDBEventStreamRepository(path) as events:
         for number, data in enumerate(payloads):
             if number:  # one more table would start a compaction, which the exit interrupts
-                events._storage._database.events.flush(wait=True)
+                events._engine._storage._database.events.flush(wait=True)
             for stream in streams:
                 await events.append_to_stream(stream, [NewEvent("T", data, encoding=BINARY)])
         os._exit(0)

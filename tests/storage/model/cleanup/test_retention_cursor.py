@@ -162,7 +162,7 @@ async def filled(repository, streams, size):
     """Appends an incompressible event to each stream. Returns the storage and its bounds."""
     for stream in streams:
         await repository.append(stream, NewEvent("E", Random(0).randbytes(size), encoding=1))
-    storage = repository._storage
+    storage = repository._engine._storage
     return storage, {p: storage.load(p).last_index for p in range(storage.partition_count)}
 
 

@@ -1,0 +1,11 @@
+"""subscriptions: ordered delivery of stored events, and then of new ones as they are appended.
+
+Modules
+    subscription     `Subscription`, which programs iterate over, and the long-polling `Feed` that it reads
+    ordered          ordered subscriptions, which run the merge of `storage.model.reads.ordering`
+    loops            the iterators of an application's loops, which tell whether a loop was left
+    losses           tells a loss of events from a removal of snapshots
+    searches         `find`, a tag's query and erasure by label, over any source of pages
+
+Selections, cursors and spans are in `storage.model.reads.subscriptions`.
+"""
