@@ -18,7 +18,6 @@ pytest_plugins = [
     "tests.costs",
     "tests.monitor",
     "tests.repeated_cases",
-    "tests.resume",
     "tests.changed",
 ]
 pytest.register_assert_rewrite("tests.support")

@@ -80,14 +80,9 @@ class Dependencies:
         if name in _LISTS_OF_TESTS:
             return
         source, folder = self.sources[name], name.rpartition("/")[0]
-        runs_pytest = '"-m", "pytest"' in source
         for path in set(_QUOTED_PATH.findall(source)):
             yield from self._by_path.get(path, ())
             yield from self._by_path.get(f"{folder}/{path}", ())
-            if runs_pytest and "/" in path:
-                yield from (module for module in self.modules if module.startswith(path))
-        if runs_pytest and "__file__" in source and "/" in folder:
-            yield from (module for module in self.modules if module.startswith(f"{folder}/"))
 
 
 def _imported_as(name: str) -> str:

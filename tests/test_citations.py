@@ -34,7 +34,7 @@ def texts() -> dict[Path, str]:
     ).stdout.split("\0")
     kinds = (".py", ".md", ".sql", ".yaml", ".toml", ".txt")
     paths = [ROOT / name for name in names if name.endswith(kinds) and ".typing" not in name]
-    with_made_up_names = Path(__file__), ROOT / "tests/test_partial_runs.py"
+    with_made_up_names = Path(__file__), ROOT / "tests/test_changed.py"
     return {path: path.read_text() for path in paths if path.is_file() and path not in with_made_up_names}
 
 

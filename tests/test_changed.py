@@ -1,4 +1,4 @@
-"""Resuming a run, and selecting tests by changes, on a small checkout."""
+"""Selecting tests by changes, on a small checkout."""
 
 import os
 import subprocess
@@ -9,7 +9,6 @@ import pytest
 
 from tests.changed import USERS_MAX, affected_modules
 from tests.dependencies import Dependencies
-from tests.resume import Inputs
 from tests.support.checkout import ROOT, commit_all
 
 LONG = "import pytest\npytestmark = pytest.mark.long\n"
@@ -17,7 +16,7 @@ TREE = {
     ".gitignore": "build\n__pycache__\n.*cache\n.hypothesis",
     "pytest.ini": "[pytest]\naddopts = --import-mode=importlib\npythonpath = .",
     "conftest.py": """
-pytest_plugins = ["tests.tiers", "tests.resume", "tests.changed"]
+pytest_plugins = ["tests.tiers", "tests.changed"]
 def pytest_runtest_call(item):
     with open("build/ran", "a") as file:
         file.write(item.name.removeprefix("test_") + " ")
@@ -34,8 +33,6 @@ def pytest_runtest_call(item):
     "tests/node/test_mirror.py": f"{LONG}def test_mirror(): ...",
     "tests/simulation/test_seed.py": f"{LONG}def test_seed(): ...",
 }
-EVERY_TEST = {"contract", "reader", "first", "second", "mirror", "seed"}
-RESULTS = "--results=build/results"
 
 
 @pytest.fixture
@@ -53,16 +50,11 @@ def add(path: Path, text: str) -> None:
         file.write(f"{text}\n")
 
 
-def python(root: Path, *arguments: str) -> int:
-    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT)}
-    return subprocess.call([sys.executable, "-B", "-m", *arguments], cwd=root, env=environment)
-
-
-def run(root: Path, *options: str, status: int = 0) -> set[str]:
+def run(root: Path, *options: str) -> set[str]:
     """The tests that pytest runs."""
     (root / "build/ran").write_text("")
-    (root / "build/started").touch()
-    assert python(root, "pytest", *options) == status
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT)}
+    subprocess.check_call([sys.executable, "-B", "-m", "pytest", *options], cwd=root, env=environment)
     return set((root / "build/ran").read_text().split())
 
 
@@ -71,28 +63,19 @@ def short(modules) -> set[str]:
 
 
 @pytest.mark.parametrize(
-    ("file", "affected", "outdated"),
+    ("file", "affected"),
     [
-        ("tests/test_plain.py", {"plain"}, {"plain"}),
-        ("tests/inner.py", {"user"}, {"user"}),
-        ("tests/node/conftest.py", {"mirror"}, {"mirror"}),
-        ("docs/guides/labels.md", {"reader"}, {"reader"}),
-        ("node/door/lock.py", {"mirror"}, "all"),
-        ("sdk/bell.py", {"user"}, "all"),
-        ("pytest.ini", set(), "all"),
+        ("tests/test_plain.py", {"plain"}),
+        ("tests/inner.py", {"user"}),
+        ("tests/node/conftest.py", {"mirror"}),
+        ("docs/guides/labels.md", {"reader"}),
+        ("node/door/lock.py", {"mirror"}),
+        ("sdk/bell.py", {"user"}),
+        ("pytest.ini", set()),
     ],
 )
-def test_what_a_change_selects_and_outdates(root: Path, file: str, affected, outdated) -> None:
+def test_what_a_change_selects(root: Path, file: str, affected) -> None:
     assert short(affected_modules(Dependencies(root), [file])) == affected
-    inputs = Inputs(root)
-    users = short(module for module, own in inputs.own.items() if file in own)
-    assert ("all" if file in inputs.shared else users) == outdated
-
-
-@pytest.mark.parametrize("source", ['["git", "ls-files"]', '"-m", "pytest", "tests/node"'])
-def test_a_module_depends_on_the_tests_that_it_reads_or_runs(root: Path, source: str) -> None:
-    add(root / "tests/test_other.py", source)
-    assert "tests/node/test_mirror.py" in Inputs(root).own["tests/test_other.py"]
 
 
 @pytest.mark.parametrize(
@@ -133,47 +116,6 @@ def test_a_widely_imported_file_selects_only_the_modules_that_name_its_path(root
         add(root / f"tests/test_{number}.py", "import allsource.bell")
     add(root / "tests/test_editor.py", '"sdk/bell.py"')
     assert short(affected_modules(Dependencies(root), ["sdk/bell.py"])) == {"editor"}
-
-
-@pytest.mark.process
-@pytest.mark.parametrize("workers", [(), ("-p", "xdist.plugin", "-n", "1")], ids=["alone", "xdist"])
-def test_a_repair_reruns_only_its_module(root: Path, workers: tuple[str, ...]) -> None:
-    options = (RESULTS, "--resume", *workers)
-    add(root / "tests/test_plain.py", "def test_first(): assert False")
-    assert run(root, RESULTS, *workers, status=1) == EVERY_TEST
-    assert run(root, *options, status=1) == {"first", "second"}
-    add(root / "tests/test_plain.py", "def test_first(): ...")
-    assert run(root, *options) == {"first", "second"}
-    assert run(root, *options) == set()
-
-
-@pytest.mark.process
-def test_no_result_outlasts_other_options_or_a_change_of_the_product(root: Path) -> None:
-    assert run(root, RESULTS, "-k", "first") == {"first"}
-    assert run(root, RESULTS, "--resume") == EVERY_TEST
-    add(root / "node/new.py", "")
-    assert run(root, RESULTS, "--resume") == EVERY_TEST
-
-
-@pytest.mark.process
-def test_a_killed_module_and_a_skipped_test_run_again(root: Path) -> None:
-    add(root / "tests/test_reader.py", "def test_skipped(): pytest.skip()")
-    add(
-        root / "tests/test_user.py",
-        "import os\ndef test_killed(): os.path.exists('build/go') or os._exit(9)",
-    )
-    run(root, RESULTS, status=9)
-    (root / "build/go").touch()
-    assert run(root, RESULTS, "--resume") == {"contract", "killed", "skipped"}
-
-
-@pytest.mark.process
-def test_no_result_is_recorded_if_its_input_was_written_during_the_run(root: Path) -> None:
-    add(root / "tests/test_plain.py", "import os\ndef test_first(): os.utime('tests/inner.py')")
-    run(root, RESULTS)
-    assert python(root, "tests.resume", "build/started") == 1
-    assert run(root, RESULTS, "--resume") == {"contract"}
-    assert python(root, "tests.resume", "build/started") == 0
 
 
 @pytest.mark.process
