@@ -14,7 +14,7 @@ returns as after a failover: its members keep what they hold.
 
 from collections import Counter
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from allsource.cluster.consumer_groups.coordinator import (
     GROUPS_MAX,
@@ -25,11 +25,22 @@ from allsource.cluster.consumer_groups.coordinator import (
     may_have_members,
     observed,
 )
-from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare, ReadStream, of_types
+from allsource.cluster.protocol.requests import (
+    GroupHeartbeat,
+    MemberShare,
+    ReadStream,
+    StreamPage,
+    of_types,
+)
 from allsource.storage.model.errors import NotFound, Overloaded
 from allsource.storage.model.stream_names.group_filter import Definition, definition_in
 from allsource.storage.model.stream_names.groups import CREATED, DELETED, PAUSED, stream_of_group
-from allsource.storage.reading.reader import LogReader
+
+
+class StreamReader(Protocol):
+    """What a host needs from a `LogReader`."""
+
+    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage: ...
 
 
 class _HostedGroup(NamedTuple):
@@ -45,16 +56,20 @@ class _HostedGroup(NamedTuple):
 
 class GroupHost:
     """Routes heartbeats to their group's coordinator. `partitions` is the cluster's partition count.
-    `term_of` returns a partition's current term, and `leading_since` when this node became its leader."""
+    `term_of` returns a partition's current term, and `leading_since` when this node became its leader.
+    If it `has_all_members` in its own process, no member has outlived an earlier host."""
 
     def __init__(
         self,
-        pages: LogReader,
+        pages: StreamReader,
         partitions: int,
         term_of: Callable[[int], int],
         now_us: Callable[[], int],
         leading_since: Callable[[int], int] = lambda partition: 0,
+        *,
+        has_all_members: bool = False,
     ) -> None:
+        self._has_all_members = has_all_members
         self._pages = pages
         self._partitions = partitions
         self._term_of = term_of
@@ -84,8 +99,9 @@ class GroupHost:
                 beat.group, is_paused, version, (), (), () if is_paused else None, is_settling
             )
         if group is None:
+            is_new = self._has_all_members or not version
             group = self._begin(
-                beat.group, term, GroupCoordinator(self._partitions, now, is_new=not version), user
+                beat.group, term, GroupCoordinator(self._partitions, now, is_new=is_new), user
             )
         if not group.has_room_for(beat.member):
             raise Overloaded(f"group {beat.group!r} has {MEMBERS_MAX} members, which is the limit")

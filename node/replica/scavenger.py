@@ -36,8 +36,7 @@ from allsource.config.schema import ScavengeSettings
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.last_backup import LastBackup
 from allsource.node.requests.background import Background
-from allsource.node.requests.internal import SubmitSystem, call
-from allsource.node.retention.erased_timers import erased_timers
+from allsource.node.requests.internal import NodeEngine, SubmitSystem, call
 from allsource.storage.interface import INDEX_MAX, Storage, needs_purge
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.cleanup.scavenge import (
@@ -51,6 +50,7 @@ from allsource.storage.model.deletion.erasure_receipt import ErasedTimers, summa
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotFound, Overloaded
 from allsource.storage.model.partition import deletions_stream
+from allsource.storage.upkeep.erased_timers import erased_timers
 
 if TYPE_CHECKING:  # it needs rocksdict
     from allsource.node.copying.sender import Sender
@@ -441,8 +441,9 @@ class Scavenger:
         return problems
 
     async def _find_erased_timers(self, scope: ErasureScope | None) -> ErasedTimers:
+        engine = NodeEngine(self._submit, self._storage.partition_count)
         timers = await summarized(
-            erased_timers(self._storage, self._commits(), self._submit, self.background, scope)
+            erased_timers(self._storage, self._commits(), engine, self.background.run, scope)
         )
         if timers.total:
             self._log.warning("pending timers may hold the data of erased events", **timers._asdict())

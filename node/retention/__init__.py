@@ -5,7 +5,6 @@ Modules
     stored_errors  erases the errors that consumer groups have stored about removed events
     snapshots      deletes the snapshots that may hold removed data
     rounds         repeats those two in the background
-    erased_timers  finds the timers that may hold the data of erased events
     suspension     suspends retention and timers in a copied or recovered data directory
     service        the background rounds, what they keep for consumer groups, and the preview of a change
 """

@@ -112,6 +112,10 @@ class CallTracker(ABC):
     def _tick(self, now: float) -> None:  # noqa: B027
         """Called every `SWEEP_S` while calls are in flight."""
 
+    async def has_inherited_policies(self) -> bool:
+        """Whether the retention policies are a checkpoint's, and apply only once they are set again."""
+        return False
+
     def close(self) -> None:
         """Reject new calls, and those that wait for capacity."""
         self._closed = True

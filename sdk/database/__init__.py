@@ -4,8 +4,11 @@ The client builds the same requests as for a cluster. This package responds to t
 PostgreSQL engine, so commands, consumers and the relay do not know which store they use.
 
 Modules
-    dispatch    passes a client's calls to the service's thread
-    service     takes a call through its queue and its retries, until its deadline
+    forwarding  passes a client's calls to the service's thread
+    serving     takes a call through its retries, until its deadline
+    receipts    the receipts of erasures
+    dispatch    opens and closes a client's store
+    service     takes each attempt through its queue
     queues      shares a few connections among many calls
     batches     lets concurrent calls share a statement
     appends     orders appends, and batches the small ones
@@ -15,10 +18,10 @@ Modules
     hints       notifications that wake that loop in other processes
     suspended   ends the sessions that a suspended client has blocked
     heartbeats  coordinates consumer groups
-    receipts    the receipts of erasures
     repeatable_read  the store of `export`, which reads in one transaction
 
 Constraints
+    `forwarding`, `serving` and `receipts` also serve `allsource.embedded`, and load nothing of PostgreSQL.
     The client loads `dispatch` by name, because its static imports must not reach a backend.
     Behind a pooler, nothing outlasts a transaction, so PgBouncer may pool in transaction mode.
 """

@@ -14,15 +14,13 @@ from typing import Any
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult
 from allsource.database.batches import Batches
 from allsource.database.queues import CallQueue, Tasks
+from allsource.database.serving import SetSent
 from allsource.database.store import Store
 from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.model.errors import OutcomeUnknown, Rejected
 from allsource.storage.postgres.group_commit import Deferred, SmallAppend, Verdict
 
 BATCH_MAX = 128
-
-SetSent = Callable[[bool], None]
-"""Told True before an append may take effect, and False once it is certain that it has not."""
 
 
 class Appends:

@@ -13,6 +13,7 @@ from allsource.database.hints import Hints, PollSchedule
 from allsource.database.queues import Tasks
 from allsource.database.store import Store
 from allsource.database.tails import EVENTS_MAX, TailEvent, read_tails, tail_page
+from allsource.storage.embedded.feed import PASSED_OVER_S
 from allsource.storage.model.backoff import BUSY_POLL_S
 from allsource.storage.model.errors import AllsourceError, Rejected
 from allsource.storage.model.partition import DELETIONS
@@ -20,8 +21,6 @@ from allsource.storage.model.reads.pages import PageRead, PartitionPage, ReadPar
 from allsource.storage.postgres.restores import on_same_tables
 from allsource.storage.reading.filters import Filter
 
-PASSED_OVER_S = 1.0
-"""A long poll returns this long after an event that its filter excludes, so that its cursor advances."""
 _BEHIND_MAX = EVENTS_MAX // 8
 
 _ENDS = "SELECT last_position FROM partitions WHERE partition_id < $1 ORDER BY partition_id"

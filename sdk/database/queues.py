@@ -9,32 +9,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import nullcontext
 from typing import Any
 
+from allsource.storage.concurrency.tasks import Tasks as Tasks
 from allsource.storage.postgres.lock_waits import Slot
-
-
-class Tasks:
-    """The work that has started."""
-
-    def __init__(self) -> None:
-        self._running: set[asyncio.Task[Any]] = set()
-
-    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run work whose outcome nobody may wait for."""
-        task = asyncio.create_task(work)
-        self._running.add(task)
-        task.add_done_callback(self._forget)
-        return task
-
-    def _forget(self, task: asyncio.Task[Any]) -> None:
-        self._running.remove(task)
-        if not task.cancelled():
-            task.exception()
-
-    async def cancel(self) -> None:
-        """Cancel all work, and wait for its end."""
-        for task in self._running:
-            task.cancel()
-        await asyncio.gather(*self._running, return_exceptions=True)
 
 
 async def _result_of[T](task: asyncio.Task[T]) -> T:

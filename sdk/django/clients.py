@@ -12,6 +12,7 @@ from django.db.backends.base.creation import BaseDatabaseCreation
 from django.dispatch import receiver
 
 from allsource.client import BlockingClient, Client, InvalidRequest
+from allsource.client.arguments import database_of
 from allsource.common.blocking.lazy_thread import Attempt, LazyThread
 from allsource.django.conf import configured_options, isolated
 from allsource.django.connections import Connections
@@ -122,7 +123,7 @@ def _release_test_databases() -> None:
         @wraps(method)
         def call(*arguments: Any, **options: Any) -> Any:
             for thread in list(_threads):
-                if thread._client._database:
+                if database_of(thread._client._database):
                     thread.disconnect()
             return method(*arguments, **options)
 

@@ -11,7 +11,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
 from allsource.client import Client
-from allsource.client.arguments import database_of
+from allsource.client.arguments import database_of, embedded_of
 from allsource.django.isolation import in_test_database, is_test_run, not_for_tests
 from allsource.outbox import Outbox
 
@@ -33,7 +33,7 @@ def isolated(configured: Mapping[str, Any]) -> dict[str, Any]:
         url = database_of(options["addresses"])
         if url and (followed := in_test_database(url, is_for_tests=is_for_tests)):
             options["addresses"] = followed
-        elif not is_for_tests:
+        elif not (is_for_tests or embedded_of(options["addresses"]).lower().startswith("memory:")):
             raise not_for_tests()
     return options
 
@@ -44,11 +44,15 @@ def configured_options() -> dict[str, Any]:
     if not isinstance(options.get("for_tests", False), bool):
         raise ImproperlyConfigured('ALLSOURCE["FOR_TESTS"] must be True or False')
     if "addresses" not in options or not (
-        "secret" in options or "tls" in options or database_of(options["addresses"])
+        "secret" in options
+        or "tls" in options
+        or database_of(options["addresses"])
+        or embedded_of(options["addresses"])
     ):
         raise ImproperlyConfigured(
             'set ALLSOURCE = {"ADDRESSES": ["HOST:PORT"], "SECRET": ...}, with the native port of a node,'
             ' and an access token or the client secret; or {"ADDRESSES": "postgresql://USER@HOST/DATABASE"}'
+            ' or {"ADDRESSES": "rocksdb:///PATH"}'
         )
     return {"secret": "", **options}
 

@@ -10,14 +10,9 @@
 `ADDRESSES` has the schemes.
 """
 
-import re
 from collections.abc import Callable
-from pathlib import Path
-from urllib.parse import parse_qsl, unquote, urlsplit
 
 from allsource.config.connection_string import is_connection_string, unwrapped
-from allsource.config.placeholders import exists_literally, variable_in
-from allsource.config.text_file import trimmed
 from allsource.repository.api import EventStreamRepository
 from allsource.repository.cluster import open_cluster
 from allsource.repository.stores import (
@@ -25,7 +20,7 @@ from allsource.repository.stores import (
     PostgresEventStreamRepository,
     RocksDBEventStreamRepository,
 )
-from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S
+from allsource.storage.local_stores import directory_address, memory_name
 from allsource.storage.model.arguments import text
 from allsource.storage.model.errors import InvalidRequest
 
@@ -58,41 +53,13 @@ def open_repository(address: str) -> EventStreamRepository:
 
 
 def _memory(address: str) -> EventStreamRepository:
-    parts = urlsplit(address)
-    if parts.netloc or parts.path or parts.query or parts.fragment:
-        raise InvalidRequest("a memory repository takes no host, path or options; use memory://")
+    if memory_name(address):
+        raise InvalidRequest("a memory repository is never shared, so it takes no name; use memory://")
     return InMemoryEventStreamRepository()
 
 
 def _rocksdb(address: str) -> EventStreamRepository:
-    parts = urlsplit(address)
-    options = dict(parse_qsl(parts.query, keep_blank_values=True))
-    durability = options.pop("durability", "fsync")
-    restore = options.pop("restore", "false")
-    window = options.pop("deduplication_window_s", str(int(DEDUPLICATION_WINDOW_S)))
-    is_path = parts.path and not parts.netloc and not parts.fragment
-    if (
-        not is_path
-        or options
-        or durability not in ("fsync", "os")
-        or restore not in ("true", "false")
-        or not re.fullmatch("[0-9]{1,18}", window)
-    ):
-        raise InvalidRequest(
-            "invalid address: use rocksdb:///absolute/path (three slashes), optionally with"
-            " ?durability=fsync or os, restore=true, and deduplication_window_s=SECONDS; in the path,"
-            " write #, ? and % as %23, %3F and %25"
-        )
-    path = unquote(parts.path)
-    is_mistyped = ("$" in parts.path and variable_in(path)) or trimmed(parts.path) != parts.path
-    if is_mistyped and not exists_literally(path, [Path()]):
-        raise InvalidRequest(
-            f"the path {path!r} has an unexpanded variable, or white space at its end; correct it, or keep"
-            " it by writing $ as %24 and a space as %20"
-        )
-    return RocksDBEventStreamRepository(
-        path, durability=durability, restore=restore == "true", deduplication_window_s=int(window)
-    )
+    return RocksDBEventStreamRepository(**directory_address(address)._asdict())
 
 
 def _postgres(address: str) -> EventStreamRepository:

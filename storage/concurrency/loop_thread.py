@@ -97,9 +97,11 @@ class LoopThread:
     _is_finalizing = staticmethod(sys.is_finalizing)
     """Bound here, because a late finalizer may find this module's globals cleared."""
 
-    def __init__(self, called: str = "client", stall_s: float = inf) -> None:
+    def __init__(self, called: str = "client", stall_s: float = inf, *, is_shared: bool = False) -> None:
         """`called`: the name of the object that users open and close, for messages. `stall_s`: how long
-        `request` and `stop` wait for a loop that is blocked, and so cannot enforce any timeout."""
+        `request` and `stop` wait for a loop that is blocked, and so cannot enforce any timeout. If it
+        `is_shared`, other loop threads wait for it, so a finalizer in it never waits for one of them."""
+        self._is_shared = is_shared
         self._called = called
         self._stall_s = stall_s
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -141,7 +143,7 @@ class LoopThread:
         if self._is_finalizing() or self._loop is None or self._is_left_behind or not _take(self._may_stop):
             return
         self._ended = self._ended or "is closed"
-        if threads.current_owner() is self:
+        if self._would_wait_for_itself():
             self._submit(last(), partial(self._post, _stop_loop))
             return
         closed, ended = threads.Wakeup(), threads.Wakeup()
@@ -158,11 +160,12 @@ class LoopThread:
         if call.task is not None and call.task.done() and not call.task.cancelled():
             call.task.result()
 
-    def at_end(self, callback: Callable[[], object]) -> None:
-        """Call back from any thread when the loop has ended."""
+    def at_end(self, callback: Callable[[], object]) -> Callable[[], None]:
+        """Call back from any thread when the loop has ended. Returns a function that withdraws this."""
         end = _Call(_nothing(), callback)
         end.withdraw()  # it never starts, so it is woken when the loop ends
         self._calls.add(end)
+        return partial(self._calls.discard, end)
 
     # -- calls
 
@@ -187,7 +190,7 @@ class LoopThread:
         the loop's own thread."""
         if self._is_finalizing() or self._refusal() is not None:
             call.close()
-        elif threads.current_owner() is self:
+        elif self._would_wait_for_itself():
             self._submit(call, lambda: None)
         else:
             with suppress(Unavailable):
@@ -235,7 +238,7 @@ class LoopThread:
 
     def _begin[T](self, coroutine: Coroutine[Any, Any, T], wake: Callable[[], object]) -> _Call[T]:
         refusal = self._refusal()
-        if refusal is None and threads.current_owner() is self:
+        if refusal is None and self._would_wait_for_itself():
             refusal = InvalidRequest(
                 f"this {self._called} was called from its own thread, perhaps by a finalizer, and would "
                 "wait for itself"
@@ -244,6 +247,10 @@ class LoopThread:
             coroutine.close()
             raise refusal
         return self._submit(coroutine, wake)
+
+    def _would_wait_for_itself(self) -> bool:
+        owner = threads.current_owner()
+        return owner is self or (isinstance(owner, LoopThread) and owner._is_shared)
 
     def _refusal(self) -> AllsourceError | None:
         if self._is_finalizing():

@@ -21,6 +21,8 @@ from allsource.storage.model.reads.subscriptions import EventSource, Selection, 
 
 WAIT_S = 30.0
 """The long-poll timeout, after which the feed returns an empty span."""
+PASSED_OVER_S = 1.0
+"""A long poll returns this long after an event that its filter excludes, so that its cursor advances."""
 
 
 class AppendNotifier:

@@ -34,6 +34,7 @@ from allsource.storage.model.answers import (
     parse_token,
 )
 from allsource.storage.model.appends.append import (
+    AppendLimits,
     AppendRequest,
     check_append,
     deletion_in,
@@ -79,6 +80,7 @@ from allsource.storage.model.partition import (
     check_own_stream,
     partition_of,
     partition_of_tag,
+    reserved_refused,
 )
 from allsource.storage.model.queries import (
     StreamsRead,
@@ -135,6 +137,8 @@ class LocalEngine(ABC):
         """`clock_us` supplies event timestamps, in microseconds since 1970. A retried append is recognized
         for at least `deduplication_window_s` after its events were deleted."""
         self._limits = limits or Limits()
+        self._request_limits: AppendLimits = self._limits
+        """Those of `appended`. Timers do not depend on them, because another process may have set those."""
         self._appends = AppendNotifier()
         self._clock_us = clock_us
         self._stored_us = 0
@@ -257,6 +261,15 @@ class LocalEngine(ABC):
         """Validate and store an application's append. A caller that has the `events` of each part saves
         their decoding. The steps return an awaitable, because a wake-up resumes every coroutine."""
         return self._append_and_notify(*self._validated(request, events))
+
+    async def appended(self, request: AppendRequest, partition: int) -> AppendResult:
+        """Validate a client's append as a node does, and store it."""
+        if partition == self.partition_count:  # only a cluster has the control partition
+            raise reserved_refused(request.parts[0].stream)
+        checked = check_append(without_creating_reserved(request), self._request_limits)
+        if any(part.stream.startswith(DELETIONS) or part.stream == POLICY_STREAM for part in request.parts):
+            return await self._append_own(request)
+        return await self._append_and_notify(partition, request, checked)
 
     async def _after_earlier_appends(self) -> None:
         """Wait until the appends that are being prepared have reached the store."""

@@ -11,6 +11,7 @@ import asyncio
 import heapq
 import logging
 import os
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
@@ -25,7 +26,9 @@ from allsource.config.schema import Limits
 from allsource.storage.concurrency.event_loop import has_other_work
 from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.copies import forks_due, has_timers, is_retention_waiting
+from allsource.storage.embedded import confirmation
 from allsource.storage.embedded.append_order import AppendOrder, PartitionTurns
+from allsource.storage.embedded.feed import PASSED_OVER_S, AppendNotifier, require_history
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.local_engine import LocalEngine, ValidAppend
 from allsource.storage.embedded.log_writer import LogWriter
@@ -67,6 +70,7 @@ from allsource.storage.model.chunks import (
     PackedEvent,
     compress_chunks,
 )
+from allsource.storage.model.deletion.erasure_receipt import ErasedTimers
 from allsource.storage.model.deletion.retention import SUSPENSION_IN_PYTHON
 from allsource.storage.model.deletion.views import head_of, state_at
 from allsource.storage.model.entry import Configuration, NewAppend
@@ -94,13 +98,17 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import FindEvents, Found, FoundPage, Search
 from allsource.storage.model.reads.pages import (
+    Page,
     PageRead,
     PartitionPage,
     ReadPartition,
     ReadStream,
+    StreamPage,
     TagPage,
+    is_empty_at_end,
     newest_of,
     of_types,
+    read_after,
     read_from,
 )
 from allsource.storage.model.reads.subscriptions import EventSource
@@ -156,6 +164,10 @@ class LogEngine(LocalEngine):
     """Keeps the events in the logs of a `Storage`."""
 
     packed_max: int | None = CHUNK_EVENTS_MAX
+    maintains = True
+    """Whether its background work starts when it opens."""
+    description = "the store in memory"
+    after_failed_scavenge = "solve that, and run `allsource scavenge`"
 
     def __init__(
         self,
@@ -184,6 +196,8 @@ class LogEngine(LocalEngine):
         """The last synced index of each partition."""
         self._durable_positions: dict[int, int] = {}
         """The position after the last synced event of each partition."""
+        self._new_events: dict[int, AppendNotifier] = defaultdict(AppendNotifier)
+        """By partition."""
         self._reader: Pages
         self._scavenging: LogScavenging
         self._queues: dict[int, TimerQueue] = {}
@@ -214,6 +228,7 @@ class LogEngine(LocalEngine):
             self._stored_end,
             self._scavenger.window_start_us,
             self._timers_changed,
+            lambda partition: self._new_events[partition].notify(),
         )
         self._scavenging = LogScavenging(
             ScavengedStore(
@@ -235,9 +250,17 @@ class LogEngine(LocalEngine):
             except BaseException:
                 await self._close()
                 raise
+        if self.maintains:
+            self.start_background_work()
+        return self
+
+    def start_background_work(self) -> None:
+        """Fire timers and scavenge from now on, unless the store is read-only. Call it once."""
+        if not self._why_read_only:
+            storage = self._storage
+            policies = storage.head(partition_of(POLICY_STREAM, storage.partition_count), POLICY_STREAM)
             self._scavenger.open(is_needed=storage.has_deletions or policies is not None)
             self._firing.open(is_needed=storage.has_format_4)
-        return self
 
     async def _is_retention_waiting(self) -> bool:
         return is_retention_waiting(self._storage)
@@ -277,6 +300,11 @@ class LogEngine(LocalEngine):
     @property
     def partition_count(self) -> int:
         return self._storage.partition_count
+
+    @property
+    def store_id(self) -> str:
+        """An id that the store keeps for life. A restored checkpoint has its own."""
+        return self._storage.identity.replica_id
 
     # -- appending
 
@@ -523,6 +551,17 @@ class LogEngine(LocalEngine):
             self._reader = self._new_reader()  # its caches may hold the removed data
         return result
 
+    async def scavenge(self) -> ScavengeResult:
+        return await confirmation.confirming(self, lambda: self._storage, super().scavenge)
+
+    async def confirmed_deletions(self) -> int:
+        """How many deletions had happened when the last complete scavenge began (rule 143)."""
+        return confirmation.confirmed_deletions(self._storage)
+
+    async def remaining_timers(self) -> ErasedTimers:
+        """The timers that have kept the last complete scavenge from confirming the erasures."""
+        return confirmation.remaining_timers(self._storage)
+
     def has_inherited_policies(self) -> bool:
         partition = partition_of(POLICY_STREAM, self.partition_count)
         head = self._storage.head(partition, POLICY_STREAM)
@@ -586,6 +625,36 @@ class LogEngine(LocalEngine):
             await asyncio.sleep(0)  # a read of many pages must not block the loop
             self._still(storage)
         return result
+
+    async def poll(self, read: PageRead, until: float) -> Page:
+        """Answer a subscription's read as a node does. If it `waits`, an empty page is returned only at the
+        loop's time `until`."""
+        loop, partition, has_waited = asyncio.get_running_loop(), self.partition_of(read), False
+        if read.history is not None:  # it changes only while the store opens
+            source = self.source_of(read)
+            await require_history(source, read.history, self.history_of(source), self.lineage_of)
+        while True:
+            end = self._end(partition)
+            seen = end.next_position
+            try:
+                page: Page = await self.submit(read)
+            except NotFound:
+                if not (isinstance(read, ReadStream) and read.waits):
+                    raise
+                page = StreamPage(read.stream, partition, 0, 0, 0, 0, True, ())
+            if not (read.waits and is_empty_at_end(page)) or loop.time() >= until:
+                return page
+            if (resumed := read_after(read, page)) != read:
+                if not has_waited:
+                    return page
+                read, until = resumed, min(until, loop.time() + PASSED_OVER_S)
+            if end.next_position == seen:
+                await self._new_events[partition].wait(until - loop.time())
+            has_waited = True
+
+    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
+        """A page at once, although its events may not be durable yet."""
+        return self._reader.read_stream(request, partition, min(bound, self._last_index(partition)))
 
     def _newest_shown(self, read: LogRead, result: object, partition: int, bound: int) -> int:
         """The newest entry on which a result may rest, so that a read waits for no other stream's sync."""

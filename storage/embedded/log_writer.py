@@ -80,16 +80,18 @@ class LogWriter:
         end_of: Callable[[int], PartitionState],
         window_start_us: Callable[[], int],
         on_timers: Callable[[int], None],
+        on_events: Callable[[int], None],
     ) -> None:
         """`storage` raises if nothing may be written any more. `end_of` returns the end of a partition's
-        log, which each write advances. `on_timers` receives a partition whose timers a write changed."""
+        log, which each write advances. `on_timers` receives a partition whose timers a write changed,
+        and `on_events` one that has new events, which may not be durable yet."""
         self._storage = storage
         self._sync = sync
         self._end_of = end_of
         self._ends: dict[int, PartitionState] = {}
         """The result of `end_of` for each partition that has a view."""
         self._window_start_us = window_start_us
-        self._on_timers = on_timers
+        self._on_timers, self._on_events = on_timers, on_events
         self._views: dict[int, LogView] = {}
         self._open: _Write | None = None
         self._yielding = 0
@@ -188,6 +190,8 @@ class LogWriter:
             raise
         for partition, batches in write.batches.items():
             end, last = self._ends[partition], batches[-1]
+            if last.next_position > end.next_position:
+                self._on_events(partition)
             end.last_index, end.next_position = last.index, last.next_position
             end.last_timestamp_us = last.timestamp_us
             self._views[partition].written()

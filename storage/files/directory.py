@@ -20,9 +20,12 @@ db/ is missing, the database is never re-created, because the node would lose it
 """
 
 import os
+import re
 import shutil
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import takewhile
 from pathlib import Path
 from uuid import uuid4
 
@@ -293,11 +296,18 @@ def take_lock(path: Path) -> int:
         raise _in_use(path, lock) from None
     try:
         os.ftruncate(lock, 0)
-        os.pwrite(lock, f"{os.getpid()}\n{_TOKEN}\n".encode(), 0)
+        os.pwrite(lock, f"{os.getpid()}\n{_TOKEN}\n{_command()}\n".encode(errors="replace"), 0)
     except BaseException:  # on a full disk
         os.close(lock)
         raise
     return lock
+
+
+def _command() -> str:
+    """The start of this process's command line. It ends before the options, which may be secret."""
+    program, *rest = sys.orig_argv or [""]
+    words = takewhile(lambda word: word == "-m" or not re.search(r"^-|[=@\n]", word), rest[:3])
+    return " ".join([os.path.basename(program), *words])[:200]
 
 
 def _share_lock(path: Path) -> int | None:
@@ -319,20 +329,22 @@ def _share_lock(path: Path) -> int | None:
 
 def _in_use(path: Path, lock: int) -> DirectoryInUse:
     """The error for a lock that somebody else holds. Closes `lock`."""
-    holder, _, token = os.read(lock, 64).decode(errors="replace").strip().partition("\n")
-    holder = holder or "unknown"
+    holder, token, command, *_ = *os.read(lock, 1024).decode(errors="replace").split("\n"), "", ""
+    holder, details = holder.strip() or "unknown", {}
     try:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         if (holder, token) == (str(os.getpid()), _TOKEN):
-            where = f"in use by this process ({holder}) already; reuse that store, or close it first"
+            who, advice = f"this process ({holder}) already", "reuse that store, or close it first"
         else:
-            where = f"in use by the process {holder}; stop that process or choose another data_dir"
+            who = f"the process {holder} ({command})" if command else f"the process {holder}"
+            advice = "stop that process or choose another data_dir"
+        where, details = f"in use by {who}; {advice}", {"holder": who}
     else:  # the file names the last writer, which is gone
         holder, where = "unknown", "in use by `allsource verify` or `allsource restore`; wait until it ends"
     finally:
         os.close(lock)
-    return DirectoryInUse(f"{path} is {where}", path=str(path), pid=holder)
+    return DirectoryInUse(f"{path} is {where}", path=str(path), pid=holder, **details)
 
 
 def _check_owner(path: Path, format: Format, cluster_id: str, node_id: str, partitions: int) -> None:

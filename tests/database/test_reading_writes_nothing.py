@@ -218,7 +218,7 @@ async def test_a_client_reads_a_physical_standby(server, caplog):
 
 
 def test_a_command_reads_a_standby_only_if_it_may_be_stale(server, capsys, monkeypatch, tmp_path):
-    monkeypatch.setattr("allsource.database.service.judge", lambda *_: RetryAction.SETTLE)
+    monkeypatch.setattr("allsource.database.serving.judge", lambda *_: RetryAction.SETTLE)
     with server.standby() as standby:
         for line in ("status", f"read {STREAM} --local"):
             assert run([*line.split(), "--node", standby.dsn, "--timeout", "60s"]) == 0
@@ -229,7 +229,7 @@ def test_a_command_reads_a_standby_only_if_it_may_be_stale(server, capsys, monke
 
 
 async def test_only_a_local_read_is_stale_on_a_standby(server, monkeypatch):
-    monkeypatch.setattr("allsource.database.service.judge", lambda *_: RetryAction.SETTLE)
+    monkeypatch.setattr("allsource.database.serving.judge", lambda *_: RetryAction.SETTLE)
     with server.standby() as standby:
         async with (
             Client(standby.dsn, timeout_s=DEADLINE_S) as client,

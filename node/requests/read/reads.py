@@ -26,7 +26,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Sequence
 from operator import call
-from typing import Any, NamedTuple, Protocol, TypeGuard
+from typing import Any, NamedTuple, Protocol
 
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import ReadResult
@@ -40,7 +40,6 @@ from allsource.cluster.protocol.requests import (
     MarkState,
     MemberShare,
     PageRead,
-    PartitionPage,
     ReadDeleted,
     ReadLag,
     ReadMark,
@@ -50,9 +49,8 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     StreamPage,
     TagPage,
-    read_from,
 )
-from allsource.cluster.protocol.subscriptions import Page, newest_of
+from allsource.cluster.protocol.subscriptions import Page
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, ReadContext, RequestSource, Stage
 from allsource.node.requests.faults import OnFault, not_expected
@@ -77,7 +75,7 @@ from allsource.storage.model.history import (
     stamped,
 )
 from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX
-from allsource.storage.model.reads.pages import start_of
+from allsource.storage.model.reads.pages import is_empty_at_end, read_after
 from allsource.storage.pacing import Interrupted, Progress
 from allsource.storage.reading.answers import Found, Pages
 from allsource.storage.reading.continuation import Continuation
@@ -394,8 +392,9 @@ class Reads:
             return
         if not context.waits:
             self._instruments.read_took(self._now_us() - context.started_us, _is_system_read(request))
-        elif _is_empty_at_end(answer) and self.long_polls.may_wait(context):
-            resumed = _read_after(request, answer)
+        elif isinstance(answer, Page) and is_empty_at_end(answer) and self.long_polls.may_wait(context):
+            assert isinstance(request, PageRead)
+            resumed = read_after(request, answer)
             if resumed == request or context.has_waited:  # else report the filtered events now
                 context.request = resumed
                 self.long_polls.wait(context, bound, passed_over=resumed != request)
@@ -551,13 +550,6 @@ def _may_pause(request: ReadRequest, has_deletions: bool) -> bool:
     return has_deletions or isinstance(request, FindEvents)
 
 
-def _read_after(request: ReadRequest, page: Page) -> ReadRequest:
-    """The read that continues after an empty page, so that filtered-out events are scanned only once."""
-    assert isinstance(request, PageRead)
-    following = newest_of(page) + 1
-    return request if following <= max(start_of(request), 1) else read_from(request, following)
-
-
 def _is_system_read(request: ReadRequest) -> bool:
     """Whether a read is for system streams, marks or the state of a consumer group."""
     if isinstance(request, ReadStream):
@@ -567,19 +559,6 @@ def _is_system_read(request: ReadRequest) -> bool:
     if isinstance(request, ReadPartition):  # a read past the end only asks for the newest position
         return request.forward and request.from_position == NUMBER_MAX
     return isinstance(request, ReadMark | ReadLag | GroupHeartbeat)
-
-
-def _is_empty_at_end(answer: Answer | AllsourceError) -> TypeGuard[Page]:
-    """Whether the result is an empty page that reached the end of the committed events."""
-    if not isinstance(answer, StreamPage | TagPage | PartitionPage):
-        return False
-    if answer.slices or answer.deleted:
-        return False
-    return (
-        answer.next_from > answer.last_position
-        if isinstance(answer, PartitionPage)
-        else not answer.next_from
-    )
 
 
 def _from_the_future(context: ReadContext) -> InvalidRequest:

@@ -1,19 +1,18 @@
-"""Finds the pending timers that may have been set together with erased events (rule 146) on a node."""
+"""Finds the pending timers that may have been set together with erased events (rule 146) in a log."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 
-from allsource.cluster.protocol.group_reads import GroupReads
-from allsource.cluster.protocol.requests import Request
-from allsource.node.requests.background import Background
-from allsource.node.requests.internal import SubmitSystem, call
+from allsource.storage.engine import Engine, Paced, events
 from allsource.storage.interface import Storage
 from allsource.storage.model.deletion.deletions import TYPES, record_of
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
+from allsource.storage.model.reads.pages import ReadStream
 from allsource.storage.model.timer_state.timer_labels import by_append
 from allsource.storage.reading.timers import append_at, timers_at
 
@@ -21,26 +20,22 @@ from allsource.storage.reading.timers import append_at, timers_at
 async def erased_timers(
     log: Storage,
     partitions: Iterable[int],
-    submit: SubmitSystem,
-    background: Background,
+    engine: Engine,
+    run: Callable[[Callable[[], list[str]]], Awaitable[list[str]]],
     scope: ErasureScope | None,
 ) -> AsyncIterator[tuple[str, str]]:
-    """The stream and the name of each in these replicas, within the scope. Raises the errors of a read."""
-
-    async def ask(request: Request) -> object:
-        await asyncio.sleep(0)  # the service may respond at once
-        return await call(submit, request, object)
-
-    reads = GroupReads(ask, log.partition_count, local=True)
+    """The stream and the name of each in these replicas, within the scope. `run` makes a call that
+    reads the log. Raises the errors of a read."""
+    engine = Paced(engine, partial(asyncio.sleep, 0))  # it may respond at once
     for partition in partitions if log.has_format_4 else ():
         records, erased_at = deletions_stream(partition, log.partition_count), dict[str, int]()
         with suppress(NotFound):
-            async for record in reads.stream(records, types=[TYPES["erase"]]):
+            async for record in events(engine, ReadStream(records, types=(TYPES["erase"],), local=True)):
                 erased_at[record_of(record.data, record.metadata)[0].stream] = record.position
         for stream, position in erased_at.items():
             if scope is not None and not scope.covers(stream):
                 continue
-            for name in await background.run(_names_in, log, partition, stream, position):
+            for name in await run(partial(_names_in, log, partition, stream, position)):
                 yield stream, name
 
 

@@ -1,0 +1,95 @@
+"""The dispatcher of a client with a `rocksdb:` or `memory:` address."""
+
+import asyncio
+from collections.abc import Callable
+
+from allsource.client.arguments import DatabaseUse
+from allsource.client.inflight import InflightLimit
+from allsource.config.schema import Limits
+from allsource.database.forwarding import ServiceDispatcher
+from allsource.embedded.service import EmbeddedService
+from allsource.embedded.sharing import SharedStore, parse_address, shared_store
+from allsource.storage.embedded.log_engine import LogEngine
+from allsource.storage.model.clock import HybridClock
+from allsource.storage.model.errors import Unavailable
+
+
+def check_address(url: str) -> None:
+    """Raise `InvalidRequest` unless a client can use this address."""
+    parse_address(url)
+
+
+class EmbeddedDispatcher(ServiceDispatcher):
+    """Has a share of the store at an address. `limits` apply if it is the first."""
+
+    engine: LogEngine
+    """Set by `open`. Use it only through `run`."""
+
+    def __init__(
+        self,
+        url: str,
+        use: DatabaseUse,
+        inflight: InflightLimit,
+        clock: HybridClock,
+        limits: Limits | None = None,
+    ) -> None:
+        super().__init__(inflight, clock)
+        self._address, self._use, self._limits = parse_address(url), use, limits
+        self._store: SharedStore | None = None
+        self._forget_end: Callable[[], None] = lambda: None
+
+    async def open(self, timeout_s: float) -> None:
+        """The timeout is unused: only the disk takes time, and a migration may take long."""
+        while not await self._join(store := shared_store(self._address, self._limits)):
+            pass
+        self._forget_end = store.thread.at_end(self._on_thread_end)
+
+    async def _join(self, store: SharedStore) -> bool:
+        async def join() -> bool:
+            if has_joined := await store.join(self, self._address, self._use):
+                self.partitions = store.engine.partition_count
+            return has_joined
+
+        self._store, self._thread, self.engine = store, store.thread, store.engine
+        self._service = EmbeddedService(store)
+        try:
+            return await self.run(join())
+        except Unavailable:
+            if store.has_ended:  # its last client has stopped its thread
+                return False
+            raise
+
+    async def wait_closed(self) -> None:
+        store, self._store = self._store, None
+        if store is None:
+            return
+
+        async def leave() -> None:
+            try:
+                await self._close_service()
+            finally:
+                await store.leave(self)
+
+        try:
+            await self.run(leave())
+        except asyncio.CancelledError:
+            store.thread.finish(leave())  # or the directory would stay locked
+            raise
+        except Unavailable:
+            if not store.has_ended:
+                raise
+        finally:
+            self._forget_end()
+            if store.has_ended:
+                store.thread.stop()
+            if not self._loop.is_closed():
+                self._fail_unsettled()
+
+    async def has_inherited_policies(self) -> bool:
+        async def ask() -> bool:
+            return self.engine.has_inherited_policies()
+
+        return await self.run(ask())
+
+
+dispatcher_for = EmbeddedDispatcher

@@ -1,0 +1,84 @@
+"""Passes each attempt of a client's call to the log engine, or to the coordinator of a group."""
+
+from contextlib import suppress
+from time import time_ns
+from typing import Any
+
+from allsource.client.arguments import DescribeTimers
+from allsource.client.calls import Call
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    AppendResult,
+    ClusterView,
+    DescribeCluster,
+    GroupHeartbeat,
+    MemberShare,
+    PageRead,
+    Ping,
+    Pong,
+    ReadReceipt,
+    ReadTimers,
+    Result,
+    TimersPage,
+)
+from allsource.database.receipts import Receipts
+from allsource.database.serving import CallService, SetSent, end_of_poll, view_of
+from allsource.embedded.sharing import SharedStore
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.errors import AllsourceError
+
+
+class EmbeddedService(CallService):
+    """Serves the calls of one client from a store that it has joined."""
+
+    def __init__(self, store: SharedStore) -> None:
+        super().__init__(store.engine.description)
+        self._store, self._engine = store, store.engine
+        self._receipts = Receipts(store.engine, self._read, store.engine.appended, self._tasks)
+        self._members: dict[tuple[str, str], int] = {}
+        """The client's groups and members that have not left, with the partition of the group's stream."""
+
+    async def _release(self) -> None:
+        for (group, member), partition in self._members.items():  # their successors need not wait
+            with suppress(AllsourceError):
+                self._store.groups.beat(GroupHeartbeat(group, member, leaves=True), partition, NUMBER_MAX)
+        await self._tasks.cancel()
+
+    async def _append(self, call: Call, request: AppendRequest, set_sent: SetSent) -> AppendResult:
+        set_sent(True)
+        return await self._engine.appended(request, call.partition)
+
+    async def _read(self, call: Call) -> Result:
+        read: Any = call.request
+        engine = self._engine
+        if isinstance(read, PageRead) and (read.waits or read.history is not None):
+            return await engine.poll(read, end_of_poll(call))
+        match read:
+            case GroupHeartbeat():
+                return self._beat(read, call.partition)
+            case DescribeTimers():
+                return ClusterView({"late_ms": await self._late_ms()})
+            case DescribeCluster():
+                identity = f"embedded-{engine.store_id}"
+                return ClusterView(view_of(identity, engine.partition_count, engine.description))
+            case Ping():
+                return Pong(time_ns() // 1000)
+            case ReadReceipt():
+                return await self._receipts.issue(read)
+        result: Result = await engine.submit(read)
+        return result
+
+    def _beat(self, beat: GroupHeartbeat, partition: int) -> MemberShare:
+        if beat.leaves and not beat.holds:
+            self._members.pop((beat.group, beat.member), None)
+        elif beat.member:
+            self._members[beat.group, beat.member] = partition
+        return self._store.groups.beat(beat, partition, NUMBER_MAX)
+
+    async def _late_ms(self) -> int:
+        """For how long the oldest pending timer has been due."""
+        now_us = due_us = time_ns() // 1000
+        for partition in range(self._engine.partition_count):
+            page: TimersPage = await self._engine.submit(ReadTimers(partition, by_time=True))
+            due_us = min([due_us, *(timer.due_us for timer in page.timers())])
+        return (now_us - due_us) // 1000
