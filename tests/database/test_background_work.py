@@ -8,7 +8,6 @@ import asyncpg
 import pytest
 
 from allsource import NewEvent, RetentionPolicy, StorageFault
-from allsource.database.store import Store
 from allsource.storage.embedded.scavenging import ScavengeScheduler
 from allsource.storage.postgres import leases, scavenging
 from allsource.storage.postgres.leases import Lease
@@ -16,6 +15,7 @@ from allsource.storage.postgres.target import parse_target
 from tests.storage.postgres_proxies import pgbouncer
 from tests.storage.timer_contract import after_firing, timer
 from tests.support.postgres import sql
+from tests.support.store_repository import StoreRepository
 
 pytestmark = pytest.mark.postgres
 
@@ -32,7 +32,10 @@ async def stores(own_url, few_partitions, monkeypatch):
     monkeypatch.setattr(leases, "_RELEASE_S", 3600)
     monkeypatch.setattr(scavenging, "STREAMS_AT_ONCE", 2)
     monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 3600)
-    async with Store(own_url, maintains=False) as one, Store(own_url, maintains=False) as other:
+    async with (
+        StoreRepository(own_url, maintains=False) as one,
+        StoreRepository(own_url, maintains=False) as other,
+    ):
         yield one, other
 
 
@@ -89,7 +92,7 @@ async def test_a_process_that_closes_while_it_fires_releases_the_lease(stores, o
         is_firing.set()
         await asyncio.Event().wait()
 
-    closing = Store(own_url)
+    closing = StoreRepository(own_url)
     monkeypatch.setattr(closing._firing, "_append", stuck)
     async with closing:
         await is_firing.wait()
@@ -123,7 +126,7 @@ async def test_timers_fire_through(stores, postgres_server, own_url, through):
                 f" GRANT SELECT, INSERT, UPDATE ON ALL TABLES IN SCHEMA {name} TO {name};"
                 f" REVOKE INSERT, UPDATE ON meta FROM {name}",
             )
-        async with Store(url, maintains=True) as store:
+        async with StoreRepository(url, maintains=True) as store:
             assert len(await after_firing(store, "a")) == 1
 
 

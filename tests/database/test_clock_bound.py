@@ -5,8 +5,8 @@ from datetime import timedelta
 from time import time_ns
 
 from allsource import Client, NewEvent, PostgresEventStreamRepository, RetentionPolicy, Timer
-from allsource.database.store import Store
 from allsource.storage.postgres import engine
+from tests.support.store_repository import StoreRepository
 from tests.waiting import DEADLINE_S
 
 
@@ -15,7 +15,7 @@ def tomorrow_ns():
 
 
 async def test_a_fast_clock_postdates_nothing_and_expires_nothing(postgres_url, monkeypatch, caplog):
-    async with Store(postgres_url) as store:
+    async with StoreRepository(postgres_url) as store:
         await store.append("log-1", NewEvent.json("Line"))
         await store.set_retention([RetentionPolicy("log-", max_age="1h")])
         monkeypatch.setattr(engine, "time_ns", tomorrow_ns)
@@ -38,7 +38,7 @@ async def test_a_stored_time_in_the_future_stays_in_its_partition(postgres_url):
 
 async def test_a_new_client_applies_retention_before_the_first_interval(postgres_url, monkeypatch):
     monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", DEADLINE_S + 1)
-    async with Store(postgres_url, maintains=False) as store:
+    async with StoreRepository(postgres_url, maintains=False) as store:
         await store.append("log-1", [NewEvent.json("Line") for _ in range(50)])
         await store.set_retention([RetentionPolicy("log-", max_count=1)])
     async with Client(postgres_url, timeout_s=60) as client, asyncio.timeout(DEADLINE_S):

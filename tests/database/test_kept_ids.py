@@ -6,13 +6,13 @@ import pytest
 
 from allsource import BlockingClient, NewEvent, WrongExpectedVersion
 from allsource.cli.app import run
-from allsource.database.store import Store
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.appends.receipts import Receipt, ReceiptKey
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.partition import partition_of
 from tests.support.imports import event, lines
 from tests.support.postgres import sql
+from tests.support.store_repository import StoreRepository
 
 
 def command(url, *words):
@@ -57,7 +57,7 @@ def test_no_import_brings_a_deleted_row_back(postgres_url, postgres_schemas, nig
 async def test_a_request_gets_the_rejection_in_its_receipt(postgres_url):
     key, partition = ReceiptKey(ring=1, key=2, content=3), partition_of("s", 32)
     values = key.key, key.content, *Receipt.of(WrongExpectedVersion("s", 0, 7)), 1
-    async with Store(postgres_url) as store:
+    async with StoreRepository(postgres_url) as store:
         for name, value in zip([*key.marks(0), key.ring_mark], values, strict=True):
             await store.fetch("INSERT INTO marks VALUES ($1, $2, $3, 1, 1)", partition, name, value)
         part = AppendPart("s", 0, pack_events([NewEvent.json("T")], compress=False))

@@ -29,12 +29,12 @@ from allsource.cli.database_rules import ONLY_READ
 from allsource.client.calls import RetryAction
 from allsource.client.client import without_maintenance
 from allsource.client.reads import ClientReads
-from allsource.database.store import Store
 from allsource.outbox import Outbox
 from allsource.outbox.schema import CREATE
 from allsource.typed import Aggregate, EventTypes, Typed
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
 from tests.support.cursors import cursor_after
+from tests.support.store_repository import StoreRepository
 
 pytestmark = pytest.mark.postgres
 
@@ -213,7 +213,7 @@ async def test_a_client_reads_a_physical_standby(server, caplog):
             await call_everything(client)
             await load_with_a_snapshot_due(client)
         assert "scavenging failed" not in caplog.text
-        async with Store(standby.dsn, maintains=False, only_reads=True) as store:
+        async with StoreRepository(standby.dsn, maintains=False, only_reads=True) as store:
             assert "standby" in await store.why_read_only()
 
 
@@ -264,7 +264,7 @@ async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(s
     async with Client(green + ANY_SERVER, timeout_s=DEADLINE_S) as client:
         await call_everything(client)
         await load_with_a_snapshot_due(client)
-        async with Store(green, maintains=False) as store:
+        async with StoreRepository(green, maintains=False) as store:
             assert await store.why_read_only() == "it is a logical replica"
             with pytest.raises(Unavailable):
                 await store.move_marks(0, [("claim", 1, 1)])

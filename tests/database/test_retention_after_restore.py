@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from allsource import Client, NewEvent, RetentionPolicy, open_repository
-from allsource.database.store import Store
 from allsource.storage.model.partition import POLICY_STREAM
 from allsource.storage.postgres.target import parse_target
+from tests.support.store_repository import StoreRepository
 
 
 def keeping(count):
@@ -35,19 +35,19 @@ async def test_only_resuming_ends_the_suspension(own_url, restore, first, caplog
         restore()
         async with Client(own_url, timeout_s=60) as client:
             if first == "scavenge":
-                assert await expired(Store(own_url)) == 0
+                assert await expired(StoreRepository(own_url)) == 0
             elif first == "question":
                 assert await client.is_retention_suspended()
             await client.set_retention(keeping(kept), replacing=keeping(before))
-            assert await expired(Store(own_url)) == 0
+            assert await expired(StoreRepository(own_url)) == 0
             await client.resume_retention(expected=keeping(kept))
-            assert await expired(Store(own_url)) == 1
+            assert await expired(StoreRepository(own_url)) == 1
     assert "allsource retention resume" in caplog.text
 
 
 async def test_processes_that_start_together_record_one_suspension(own_url, restore):
     restore()
-    assert await asyncio.gather(*[expired(Store(own_url)) for _ in range(4)]) == [0] * 4
+    assert await asyncio.gather(*[expired(StoreRepository(own_url)) for _ in range(4)]) == [0] * 4
     async with Client(own_url, timeout_s=60) as client:
         assert (await client.read_stream(POLICY_STREAM)).current_version == 2
 
@@ -58,7 +58,7 @@ async def test_a_store_without_policies_is_not_suspended(own_url, restore):
     restore()
     async with Client(own_url, timeout_s=60) as client:
         await client.set_retention(keeping(2))
-    assert await expired(Store(own_url)) == 3
+    assert await expired(StoreRepository(own_url)) == 3
 
 
 async def test_a_role_that_cannot_store_the_suspension_reads_it(postgres_server, own_url, restore):
@@ -66,13 +66,13 @@ async def test_a_role_that_cannot_store_the_suspension_reads_it(postgres_server,
     role = f"reads_{parse_target(own_url).schema}"
     postgres_server.psql(f"CREATE ROLE {role} LOGIN IN ROLE pg_read_all_data")
     await open_repository(own_url).migrate()
-    async with Store(own_url.replace("postgres@", f"{role}@")) as store:
+    async with StoreRepository(own_url.replace("postgres@", f"{role}@")) as store:
         assert await store.stored_policies() == (tuple(keeping(1)), 1, True)
 
 
 async def test_a_repository_keeps_a_suspension(own_url, restore):
     restore()
-    assert await expired(Store(own_url)) == 0
+    assert await expired(StoreRepository(own_url)) == 0
     async with open_repository(own_url) as repository:
         await repository.set_retention(keeping(2), replacing=keeping(1))
         assert await repository.retention() == keeping(2)

@@ -38,7 +38,7 @@ from allsource.outbox import include_name
 from allsource.repository import open_repository
 from allsource.storage.model.errors import Overloaded, StorageFault
 from allsource.storage.model.partition import partition_of
-from allsource.storage.postgres import listings, pages
+from allsource.storage.postgres import engine, listings, pages
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.migrate import take_turn
 from allsource.storage.postgres.pool import Pool
@@ -73,8 +73,16 @@ async def locked(url, stream):
 
 @pytest.mark.completeness
 def test_every_kind_of_read_is_served():
-    own_paths = {*get_args(requests.PageRead), requests.ReadMark, requests.GroupHeartbeat}
-    assert {*service.READS, *own_paths} >= {*get_args(requests.ReadRequest), requests.DescribeCluster}
+    own_paths = {
+        *get_args(requests.PageRead),
+        requests.ReadMark,
+        requests.ListStreams,
+        requests.GroupHeartbeat,
+    }
+    assert {*engine._READS, *service.STORE_READS, *own_paths} >= {
+        *get_args(requests.ReadRequest),
+        requests.DescribeCluster,
+    }
 
 
 @pytest.mark.parametrize(

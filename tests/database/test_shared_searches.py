@@ -12,6 +12,7 @@ from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.model.reads.finding import FindEvents
 from allsource.storage.postgres import searching
 from allsource.storage.postgres.pool import Pool
+from tests.support.store_repository import StoreRepository
 from tests.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.postgres
@@ -45,8 +46,8 @@ async def test_short_first_pages_lose_no_event(client, postgres_url, monkeypatch
     forward, backward = await found(client, "all"), await found(client, "all", backward=True)
     assert len(forward) == 3 * len(STREAMS)
     monkeypatch.setattr(searching, bound, share * PARTITION_COUNT)
-    async with Store(postgres_url, maintains=False) as store:
-        first = await store.search(*[FindEvents(each, ("all",)) for each in range(PARTITION_COUNT)])
+    async with StoreRepository(postgres_url, maintains=False) as store:
+        first = await store.search_each([FindEvents(each, ("all",)) for each in range(PARTITION_COUNT)])
     assert {(len(page.events), page.next_from) for page in first} == {(0, 0), (1, 2)}
     assert await found(client, "all") == forward
     assert await found(client, "all", backward=True) == backward
@@ -54,8 +55,8 @@ async def test_short_first_pages_lose_no_event(client, postgres_url, monkeypatch
 
 async def test_different_searches_of_one_batch_get_their_own_pages(client, postgres_url):
     reads = [FindEvents(each, (label,)) for label in STREAMS[:2] for each in range(PARTITION_COUNT)]
-    async with Store(postgres_url, maintains=False) as store:
-        assert await store.search(reads) == [(await store.search(read))[0] for read in reads]
+    async with StoreRepository(postgres_url, maintains=False) as store:
+        assert await store.search_each(reads) == [await store.search(read) for read in reads]
 
 
 async def test_a_search_that_is_stuck_or_fails_does_not_affect_another(client, monkeypatch):

@@ -22,6 +22,7 @@ from allsource.storage.postgres.group_commit import ROWS_MAX, Deferred, store_al
 from allsource.storage.postgres.target import parse_target
 from tests.storage.postgres_proxies import Relay, pgbouncer
 from tests.support.postgres import sql, wait_for
+from tests.support.store_repository import StoreRepository
 from tests.waiting import DEADLINE_S, until
 
 
@@ -68,7 +69,7 @@ async def test_one_commit_passes_over_a_conflict_and_a_lock(postgres_server, own
         if is_pooled:
             stack.enter_context(pgbouncer(postgres_server, "transaction"))
             url += "&port=6432"
-        async with Store(url, maintains=False) as store:
+        async with StoreRepository(url, maintains=False) as store:
             other = await connect(parse_target(own_url))
             stack.callback(other.terminate)
             await other.execute(
@@ -82,7 +83,10 @@ async def test_one_commit_passes_over_a_conflict_and_a_lock(postgres_server, own
 
 
 async def test_a_statement_that_has_waited_sees_the_previous_writer(own_url):
-    async with Store(own_url, maintains=False) as one, Store(own_url, maintains=False) as two:
+    async with (
+        StoreRepository(own_url, maintains=False) as one,
+        StoreRepository(own_url, maintains=False) as two,
+    ):
         other = await connect(parse_target(own_url))
         for expected, outcome in (("no_stream", "WrongExpectedVersion"), ("any", "AppendResult")):
             async with other.transaction():

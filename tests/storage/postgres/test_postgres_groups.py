@@ -6,7 +6,6 @@ from contextlib import ExitStack
 import pytest
 
 from allsource import PostgresEventStreamRepository as Repository
-from allsource.database.store import Store
 from allsource.storage.embedded import scavenging
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.chunks import pack_events
@@ -22,6 +21,7 @@ from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.target import parse_target
 from tests.storage.postgres_proxies import pgbouncer
 from tests.support.postgres import sql
+from tests.support.store_repository import StoreRepository
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.postgres
@@ -38,7 +38,7 @@ async def store(own_url, monkeypatch):
     """A store without background work, in which `STREAM` has the versions and positions 1 to 9."""
     monkeypatch.setattr(group_positions, "LINKS_AT_ONCE", 2)
     monkeypatch.setattr(stored_errors, "ERRORS_AT_ONCE", 2)
-    async with Store(own_url, maintains=False) as store:
+    async with StoreRepository(own_url, maintains=False) as store:
         await store.append(STREAM, [NewEvent.json("T", n) for n in range(9)])
         yield store
 

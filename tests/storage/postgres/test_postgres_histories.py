@@ -216,18 +216,18 @@ async def test_sessions_that_outlast_a_promotion_do_not_mix_histories(server, sc
         _, cursor = await resume(late, KINDS[0], "", "Lost")
 
         relays[0].server = standby
-        await early._pool._pool.expire_connections()
+        await early._engine._pool._pool.expire_connections()
         while len(await early.read_stream(STREAM, consistency="local")) > 1:
-            early._pool._drop_kept()
+            early._engine._pool._drop_kept()
         standby.psql("SELECT pg_promote()")
         await append(early, "New", "Last")
         with pytest.raises(HistoryChanged):
             await resume(early, KINDS[0], cursor, "Last")
 
-        async with late._pool.connection(), AsyncExitStack() as held:
+        async with late._engine._pool.connection(), AsyncExitStack() as held:
             relays[1].server = standby  # the old primary still serves the open connections
             while late._history != early._history:
-                await held.enter_async_context(late._pool.connection())
+                await held.enter_async_context(late._engine._pool.connection())
         assert [event.type for event in await late.read_stream(STREAM)] == ["Kept", "New", "Last"]
 
 

@@ -178,7 +178,7 @@ async def test_only_a_conflict_shows_that_a_lost_commit_has_failed(
             raise error
         return await transact(*arguments, **options)
 
-    monkeypatch.setattr(events, "_transact", fail_after_the_loss)
+    monkeypatch.setattr(events._engine, "_transact", fail_after_the_loss)
     link.lose(b"COMMIT")
     with pytest.raises(raised):
         await asyncio.wait_for(events.append("a", new(), 1), DEADLINE_S)

@@ -9,7 +9,6 @@ import pytest
 
 from allsource import PostgresEventStreamRepository
 from allsource.config.schema import Limits
-from allsource.database.store import Store
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.appends.append import AppendRequest, append_part, check_append
 from allsource.storage.model.entry import NOOP, Mark, make_entry, make_gap
@@ -39,6 +38,7 @@ from allsource.storage.postgres.overlay import Layer, Rewritten
 from allsource.storage.postgres.pages import stream_ranges
 from allsource.storage.postgres.searching import LOOKUPS_MAX, search
 from allsource.storage.postgres.target import parse_target
+from tests.support.store_repository import StoreRepository
 
 pytestmark = pytest.mark.postgres
 
@@ -147,7 +147,7 @@ async def check(connection: Any, operations: Operations, grow: str, tables: str,
 async def test_a_repository(connection: Any, postgres_url: str, analyzed_at: int | None) -> None:
     events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
     events._engine._pool = OneConnection(connection)  # type: ignore[assignment]
-    events.freshness.is_required = False
+    events._engine.freshness.is_required = False
     numbers, retried = count(1), NewEvent.json("Rare")
     middle = as_datetime(ROWS // 2 * 1_000_000)
 
@@ -198,8 +198,8 @@ async def test_a_repository(connection: Any, postgres_url: str, analyzed_at: int
 
 @pytest.mark.parametrize("analyze", [False, True])
 async def test_shared_statements(connection: Any, postgres_url: str, analyze: bool) -> None:
-    store, numbers = Store(postgres_url), count(1)
-    store._pool = OneConnection(connection)  # type: ignore[assignment]
+    store, numbers = StoreRepository(postgres_url), count(1)
+    store._engine._pool = OneConnection(connection)  # type: ignore[assignment]
     store.freshness.is_required = False
     await store.append("z{t}0", NewEvent.json("Rare"), labels=["first"])
 
@@ -237,7 +237,7 @@ GROW_LABELS = f"""
 async def test_reads_by_label(connection: Any, postgres_url: str) -> None:
     events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
     events._engine._pool = OneConnection(connection)  # type: ignore[assignment]
-    events.freshness.is_required = False
+    events._engine.freshness.is_required = False
     common, middle_us = "common" * 20, ROWS // 2 * 1_000_000
     await events.append("z{t}", NewEvent.json("Rare"), labels=["rare"])
 
@@ -279,7 +279,7 @@ async def test_a_repository_with_deletions(
 ) -> None:
     events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
     events._engine._pool = OneConnection(connection)  # type: ignore[assignment]
-    events.freshness.is_required = False
+    events._engine.freshness.is_required = False
     numbers, retried, middle = count(1), NewEvent.json("Rare"), as_datetime(ROWS // 2 * 1_000_000)
     async with connection.transaction():
         await events.append("gone{t}", retried)

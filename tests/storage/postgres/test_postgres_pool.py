@@ -84,7 +84,7 @@ async def test_a_frozen_writer_loses_its_lock(postgres_server, own_url, state, i
             stack.enter_context(pgbouncer(postgres_server, "transaction"))
             own_url += "&port=6432"
         async with Impatient(own_url) as frozen, Impatient(own_url, statement_timeout_s=20) as other:
-            writing = asyncio.create_task(frozen._pool.transaction(freeze))
+            writing = asyncio.create_task(frozen._engine._pool.transaction(freeze))
             try:
                 await asyncio.wait_for(has_lock.wait(), DEADLINE_S)
                 await append(other, 0)

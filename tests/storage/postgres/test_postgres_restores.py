@@ -9,12 +9,12 @@ from itertools import count
 import pytest
 
 from allsource import Client, HistoryChanged, NewEvent, RetentionPolicy, Timer, open_repository
-from allsource.database.store import Store
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.recovery import restores
 from tests.storage.postgres_proxies import Relay
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
 from tests.support.cursors import STREAM, check_cursors, cursors, follow, write
+from tests.support.store_repository import StoreRepository
 
 pytestmark = pytest.mark.postgres
 
@@ -69,7 +69,7 @@ async def test_the_command_suspends_a_base_backup_until_it_is_resumed(server, ur
     backup = server.standby()
     (backup.directory / "data" / "standby.signal").unlink()
     server.take_data_of(backup)
-    async with Store(url, maintains=False, only_reads=True) as command:
+    async with StoreRepository(url, maintains=False, only_reads=True) as command:
         assert not (await command.stored_policies()).suspended
     command = [sys.executable, "-m", "allsource", "retention", "suspend", url]
     await asyncio.to_thread(subprocess.run, command, check=True)
