@@ -2,8 +2,10 @@
 
 import os
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from time import time_ns
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -18,6 +20,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.migration.undated import repair_undated
 from allsource.storage.model.arguments import flag
 from allsource.storage.model.errors import DirectoryInUse, InvalidRequest, StorageFault
+from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.open import check_rocksdb_can_run, open_storage
 
 # The ids stored in a repository's data directory. No cluster or node can have them.
@@ -81,12 +84,17 @@ def memory_name(address: str) -> str:
 
 
 def memory_engine(
-    *, limits: Limits | None = None, deduplication_window_s: float = DEDUPLICATION_WINDOW_S
+    *,
+    limits: Limits | None = None,
+    deduplication_window_s: float = DEDUPLICATION_WINDOW_S,
+    partitions: int = PARTITION_COUNT,
+    clock_us: Callable[[], int] = lambda: time_ns() // 1000,
 ) -> LogEngine:
     """An engine whose events are lost when it is closed."""
     return LogEngine(
-        lambda: open_storage(backend="memory", cluster_id=_CLUSTER, node_id=_NODE),
+        lambda: open_storage(backend="memory", cluster_id=_CLUSTER, node_id=_NODE, partitions=partitions),
         compresses=False,
+        clock_us=clock_us,
         limits=limits,
         deduplication_window_s=deduplication_window_s,
     )

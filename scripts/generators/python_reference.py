@@ -33,6 +33,7 @@ MODULES = (
     "allsource.django",
     "allsource.testing",
     "allsource.testing.node",
+    "allsource.testing.store",
     "allsource.testing.working",
     "allsource.telemetry",
 )
@@ -66,9 +67,11 @@ PAGES = {
         "subscriptions and consumer groups",
         "Import these names from `allsource`. The guides explain "
         "[subscriptions](../../guides/subscriptions.md) and "
-        "[consumer groups](../../guides/consumer-groups.md). `run_worker` is in `allsource.worker`.",
+        "[consumer groups](../../guides/consumer-groups.md). `run_worker` and `running` are in "
+        "`allsource.worker`.",
         """Subscription Batch Notice Consumer Context Backoff Park RetryAfter handler_time_left_s
-        SqliteTable PostgresTable PsycopgTable SqlAlchemyTable run_worker Schedule ConsumerGroup
+        SqliteTable PostgresTable PsycopgTable SqlAlchemyTable run_worker running Workers BlockingWorkers
+        Schedule ConsumerGroup
         GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent DiscardedEvent Gap
         StreamStanding UnavailablePartition""",
     ),
@@ -108,9 +111,11 @@ PAGES = {
     ),
     "testing": Page(
         "testing",
-        "The pytest plugin `allsource.testing` provides the fixtures. Import `MemoryNode` from "
-        "`allsource.testing.node`. [Test your application](../../guides/testing.md) is the guide.",
-        "allsource_node allsource_client MemoryNode Application BlockingApplication",
+        "The pytest plugin `allsource.testing` provides the fixtures. Import `MemoryStore` from "
+        "`allsource.testing.store`, and `MemoryNode` from `allsource.testing.node`. "
+        "[Test your application](../../guides/testing.md) is the guide.",
+        """allsource_store allsource_node allsource_client MemoryStore MemoryNode Application
+        BlockingApplication""",
     ),
     "telemetry": Page(
         "tracing",
@@ -123,6 +128,8 @@ PAGES = {
 _TABLE = "claim position begin lineage set_lineage rows put_row probe_database generation rebuild"
 INTERNAL = {
     "Application": "__init__",
+    "Workers": "__init__",
+    "BlockingWorkers": "__init__",
     "Batch": "passing_over",
     "BlockingApplication": "__init__ settle advance",
     "Codec": "__init__",

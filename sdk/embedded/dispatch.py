@@ -40,7 +40,7 @@ class EmbeddedDispatcher(ServiceDispatcher):
 
     async def open(self, timeout_s: float) -> None:
         """The timeout is unused: only the disk takes time, and a migration may take long."""
-        while not await self._join(store := shared_store(self._address, self._limits)):
+        while not await self._join(store := shared_store(self._address, limits=self._limits)):
             pass
         self._forget_end = store.thread.at_end(self._on_thread_end)
 

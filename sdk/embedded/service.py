@@ -1,7 +1,6 @@
 """Passes each attempt of a client's call to the log engine, or to the coordinator of a group."""
 
 from contextlib import suppress
-from time import time_ns
 from typing import Any
 
 from allsource.client.arguments import DescribeTimers
@@ -62,7 +61,7 @@ class EmbeddedService(CallService):
                 identity = f"embedded-{engine.store_id}"
                 return ClusterView(view_of(identity, engine.partition_count, engine.description))
             case Ping():
-                return Pong(time_ns() // 1000)
+                return Pong(self._engine.now_us())
             case ReadReceipt():
                 return await self._receipts.issue(read)
         result: Result = await engine.submit(read)
@@ -77,7 +76,7 @@ class EmbeddedService(CallService):
 
     async def _late_ms(self) -> int:
         """For how long the oldest pending timer has been due."""
-        now_us = due_us = time_ns() // 1000
+        now_us = due_us = self._engine.now_us()
         for partition in range(self._engine.partition_count):
             page: TimersPage = await self._engine.submit(ReadTimers(partition, by_time=True))
             due_us = min([due_us, *(timer.due_us for timer in page.timers())])

@@ -10,11 +10,11 @@ store of an address, and clients join and leave in the store's loop.
 import asyncio
 import os
 from time import monotonic_ns
+from typing import Any
 
 from allsource.client.arguments import DatabaseUse
 from allsource.client.errors import ConnectionRefused
 from allsource.cluster.consumer_groups.host import GroupHost
-from allsource.config.schema import Limits
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.embedded.log_engine import LogEngine
 from allsource.storage.files.format import read_format
@@ -39,12 +39,12 @@ def parse_address(url: str) -> Address:
     return memory_name(url) if url.lower().startswith("memory:") else directory_address(url)
 
 
-def shared_store(address: Address, limits: Limits | None = None) -> SharedStore:
-    """The store at an address, with a running thread. `limits` apply if it is new. Raises
+def shared_store(address: Address, **options: Any) -> SharedStore:
+    """The store at an address, with a running thread. A new one gets the `options` of its engine. Raises
     `ConnectionRefused` in a forked child."""
     key = f"memory://{address}" if isinstance(address, str) else os.path.realpath(address.path)
     if (store := _stores.get(key)) is None:
-        new = SharedStore(key, address, limits)
+        new = SharedStore(key, address, options)
         if (store := _stores.setdefault(key, new)) is not new:
             new.thread.stop()
     if store.process != os.getpid():
@@ -61,12 +61,12 @@ class SharedStore:
 
     groups: GroupHost
 
-    def __init__(self, key: str, address: Address, limits: Limits | None) -> None:
+    def __init__(self, key: str, address: Address, options: dict[str, Any]) -> None:
         self._key, self._address, self.process = key, address, os.getpid()
         self.engine: LogEngine = (
-            memory_engine(limits=limits)
+            memory_engine(**options)
             if isinstance(address, str)
-            else DirectoryEngine(**address._asdict(), limits=limits)
+            else DirectoryEngine(**address._asdict(), **options)
         )
         self.engine.maintains = False
         self.has_ended = False
@@ -102,12 +102,17 @@ class SharedStore:
         """Close the store if no other client has it open. It is safe to repeat."""
         async with self._turn:
             self._clients.discard(client)
-            if not (self._clients or self.has_ended):
-                try:
-                    if self._is_open:
-                        await self.engine.__aexit__(None, None, None)
-                finally:
-                    self._end()
+            if not self._clients:
+                await self.close()
+
+    async def close(self) -> None:
+        """Close the store, even if it has clients."""
+        is_open, self._is_open = self._is_open, False
+        try:
+            if is_open:
+                await self.engine.__aexit__(None, None, None)
+        finally:
+            self._end()
 
     async def _open(self, *, may_create: bool) -> None:
         engine = self.engine

@@ -1,6 +1,4 @@
-"""The clock of a test's node, which follows a frozen clock, and which the test can move forward."""
-
-from __future__ import annotations
+"""The clock of a test's store, which follows a frozen clock, and which the test can move forward."""
 
 import asyncio
 import logging
@@ -8,16 +6,13 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from threading import Lock
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
+from allsource.storage.interface import Storage
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.storage.model.times import rfc3339
 from allsource.storage.reading.timers import NEVER, TimerQueue
-
-if TYPE_CHECKING:
-    from allsource.node.replica.member import ServingNode
-    from allsource.storage.interface import Storage
 
 _STUCK_S = 60.0
 """How long a due timer may stay pending."""
@@ -39,6 +34,19 @@ def microseconds_of(delta: timedelta) -> int:
 def _program_us() -> int:
     """Not `time.time_ns`, which freezegun freezes or not depending on the depth of the stack."""
     return (datetime.now(UTC) - _EPOCH) // _MICROSECOND
+
+
+class StoreTimers(NamedTuple):
+    """What `advance` needs from a store."""
+
+    storage: Storage
+    commit_index: Callable[[int], int]
+    poll: Callable[[], object]
+    """Makes the store look for due timers."""
+    progress: Callable[[], int]
+    """A number that grows when a timer fires."""
+    obstacle: Callable[[], object]
+    """Why timers do not fire."""
 
 
 class AdjustableClock:
@@ -90,37 +98,33 @@ class AdjustableClock:
                 rfc3339(program_us),
             )
 
-    async def advance(
-        self, delta_us: int, member: ServingNode, storage: Storage, *, only_to_next: bool = False
-    ) -> int:
+    async def advance(self, delta_us: int, timers: StoreTimers, *, only_to_next: bool = False) -> int:
         """Move the clock from one due time to the next, and wait at each until its timers have fired. Their
         events are then dated as if the time had passed. With `only_to_next`, stop at the first due time.
         Returns how far the clock was moved."""
-        queues = [TimerQueue(storage, partition) for partition in range(storage.partition_count)]
+        queues = [TimerQueue(timers.storage, each) for each in range(timers.storage.partition_count)]
         async with self._advancing:
             if only_to_next:
-                delta_us = min(delta_us, max(0, self._next_due(queues, member) - self.now_us()))
+                delta_us = min(delta_us, max(0, self._next_due(queues, timers) - self.now_us()))
             goal_us, moved_at = self._ahead_us + delta_us, time.monotonic()
-            fired, end_us = member.tasks.timers.fired, self.now_us() + delta_us
-            while (due_us := self._next_due(queues, member)) <= end_us:
+            fired, end_us = timers.progress(), self.now_us() + delta_us
+            while (due_us := self._next_due(queues, timers)) <= end_us:
                 early_us = due_us - self.now_us()
                 self._ahead_us = min(goal_us, self._ahead_us + max(0, early_us))
-                if early_us > 0 or member.tasks.timers.fired != fired:
-                    fired, moved_at = member.tasks.timers.fired, time.monotonic()
+                if early_us > 0 or timers.progress() != fired:
+                    fired, moved_at = timers.progress(), time.monotonic()
                 elif time.monotonic() - moved_at > _STUCK_S:
-                    raise Unavailable(
-                        f"timers that are due do not fire: {member.tasks.timers.counts().waiting}"
-                    )
-                member.tasks.timers.poll()
+                    raise Unavailable(f"timers that are due do not fire: {timers.obstacle()}")
+                timers.poll()
                 await asyncio.sleep(0)
             self._ahead_us = goal_us
         return delta_us
 
-    def _next_due(self, queues: list[TimerQueue], member: ServingNode) -> int:
+    def _next_due(self, queues: list[TimerQueue], timers: StoreTimers) -> int:
         """The earliest due time of a pending timer, or an earlier time at which one was due."""
         now_us = self.now_us()
         return min(
-            _first_due(queue, member.replica.commit_index(partition), now_us)
+            _first_due(queue, timers.commit_index(partition), now_us)
             for partition, queue in enumerate(queues)
         )
 

@@ -10,13 +10,34 @@ import pytest
 if TYPE_CHECKING:
     from allsource.client import Client
     from allsource.testing.node import MemoryNode
+    from allsource.testing.store import MemoryStore
+
+_HAS_STORE = pytest.StashKey[bool]()
 
 
 @pytest.fixture
-def allsource_node() -> Iterator[MemoryNode]:
-    """A new, empty node for each test."""
+def allsource_store(request: pytest.FixtureRequest) -> Iterator[MemoryStore | MemoryNode]:
+    """A new, empty store for each test. It is `allsource_node` if the test or one of its fixtures names
+    that one, or the project redefines it."""
+    # pytest has no public way to find out whether a fixture is redefined.
+    definitions = request._fixturemanager.getfixturedefs("allsource_node", request.node) or ()
+    if "allsource_node" in request.fixturenames or any(d.func.__module__ != __name__ for d in definitions):
+        yield request.getfixturevalue("allsource_node")
+        return
+    from allsource.testing.store import MemoryStore
+
+    request.node.stash[_HAS_STORE] = True
+    with MemoryStore() as store:
+        yield store
+
+
+@pytest.fixture
+def allsource_node(request: pytest.FixtureRequest) -> Iterator[MemoryNode]:
+    """A new, empty node, for a test that needs HTTP or faults."""
     from allsource.testing.node import MemoryNode
 
+    if request.node.stash.get(_HAS_STORE, False):
+        pytest.fail("this test has a store already; name allsource_node in its arguments", pytrace=False)
     with MemoryNode() as node:
         yield node
 
@@ -32,7 +53,7 @@ def _async_fixture() -> Callable[..., Any]:
 
 
 @_async_fixture()
-async def allsource_client(allsource_node: MemoryNode) -> AsyncIterator[Client]:
-    """A connected client of `allsource_node`, in the test's own event loop."""
-    async with allsource_node.client() as client:
+async def allsource_client(allsource_store: MemoryStore | MemoryNode) -> AsyncIterator[Client]:
+    """A connected client of `allsource_store`, in the test's own event loop."""
+    async with allsource_store.client() as client:
         yield client

@@ -1,8 +1,4 @@
-"""`MemoryNode`: a complete in-memory node inside the test's process.
-
-It runs in its own thread, so it serves asynchronous and blocking tests alike, and keeps running while a
-test blocks its own loop.
-"""
+"""`MemoryNode`: a complete in-memory node inside the test's process."""
 
 from __future__ import annotations
 
@@ -10,28 +6,23 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
-from datetime import datetime, timedelta
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING
 from uuid import uuid4
 
 import structlog
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cli.control.ports import LOOPBACK, free_ports
-from allsource.client import BlockingClient, Client
 from allsource.config.schema import AuthSettings, NodeSettings, Settings, StorageSettings
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.arguments import seconds
 from allsource.storage.model.errors import AllsourceError
-from allsource.storage.model.times import as_datetime
 from allsource.storage.platform import require_posix
-from allsource.testing.clock import AdjustableClock, microseconds_of
+from allsource.testing.clock import StoreTimers
 from allsource.testing.faults import Faults
-from allsource.testing.freezing import check_clock, monotonic_clock_running
-from allsource.testing.working import TIMEOUT_MAX_S, Application, NodeControl, Working, working
+from allsource.testing.store import StoreForTests
 
 if TYPE_CHECKING:
     from allsource.node.running import RunningNode
@@ -42,7 +33,7 @@ _ATTEMPTS = 10
 """Another process may take a free port before the node binds it."""
 
 
-class MemoryNode:
+class MemoryNode(StoreForTests):
     """A node for tests, which runs inside a `with` block. Its methods are thread-safe.
 
     `address` (`"host:port"`) and `secret` are the arguments for a `Client`, and `http` is the base URL.
@@ -50,82 +41,18 @@ class MemoryNode:
     """
 
     def __init__(self, *, partitions: int = 32, users_file: str | Path = "") -> None:
-        self.address = ""
+        super().__init__(partitions)
         self.http = ""
-        self.secret = secrets.token_hex(16)  # so that no client of another test connects
-        self._partitions = partitions
         self._users_file = str(users_file)
         self._thread = LoopThread()
         self._node: RunningNode | None = None
         self._faults = Faults()
-        self._adjustable_clock = AdjustableClock(self._newest_us)
-        self._running = ExitStack()
-        self._away = 0
-        """The number of open `away` blocks."""
-        self._after_advance: list[Callable[[], object]] = []
-        """Calls that append the due events of the schedules in Django's `working`."""
 
-    def __enter__(self) -> Self:
+    def _open(self, stack: ExitStack) -> None:
         require_posix("a node")
-        with ExitStack() as stack:
-            stack.enter_context(monotonic_clock_running())
-            self._thread.start()
-            stack.callback(self._thread.stop, self._stop)
-            self._thread.wait(self._start())
-            self._running = stack.pop_all()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._running.close()
-
-    def client(self, **options: Any) -> Client:
-        """A client of this node, to be opened with `async with`; `options` as for `Client`."""
-        return Client(self.address, secret=self.secret, **options)
-
-    def blocking_client(self, **options: Any) -> BlockingClient:
-        """A client without `await`, which connects at its first use."""
-        return BlockingClient(self.address, secret=self.secret, **options)
-
-    def now(self) -> datetime:
-        """The node's time, which `advance` moves ahead of the program's."""
-        return as_datetime(self._adjustable_clock.now_us())
-
-    def advance(self, delta: timedelta) -> None:
-        """Move the node's clock forward, and return when the timers that are due by then have fired, in
-        the order of their due times. It does not wait for consumers."""
-        self._thread.wait(self._advance(microseconds_of(delta)))
-        for append_due in () if self._away else tuple(self._after_advance):
-            append_due()
-
-    def working(
-        self,
-        consumers: object = (),
-        *,
-        relay: str | None = None,
-        timeout_s: float = 30.0,
-        real_retries: bool = False,
-    ) -> Working:
-        """Run consumers during an `async with` block, which gets an `Application`, or during a plain
-        `with` block, which gets a `BlockingApplication`.
-
-        `consumers` is a target of `run_worker`: a consumer, a schedule, a list or a factory. Their clients
-        must have this node's `address`, or else it raises `InvalidRequest`. `relay` is the URL of an
-        outbox, whose relay then runs too. `timeout_s` bounds the start, each `settle`, and the stop. The
-        end of the block raises a handler's error that `settle` has not raised. With `real_retries`, the
-        consumers keep their `retry` and `poison`, and `settle` waits out their delays.
-        """
-
-        async def to_next_timer(most_us: int) -> int:
-            return await self._thread.wait_async(self._advance(most_us, only_to_next=True))
-
-        def run(target: object) -> AbstractAsyncContextManager[Application]:
-            node = NodeControl(to_next_timer, lambda: self._thread.wait_async(self._ends()))
-            return working(self.client(), node, target, relay, timeout_s, real_retries=real_retries)
-
-        timeout_s = seconds("timeout_s", timeout_s, TIMEOUT_MAX_S)
-        return Working(run, consumers)
+        self._thread.start()
+        stack.callback(self._thread.stop, self._stop)
+        self._thread.wait(self._start())
 
     # -- faults: each `with` may stand in another one, also of its own kind
 
@@ -193,13 +120,17 @@ class MemoryNode:
         assert part.member is not None
         self._faults.intercept(part.member)
 
-    async def _advance(self, delta_us: int, *, only_to_next: bool = False) -> int:
-        check_clock()
+    def _timers(self) -> StoreTimers:
         assert self._node is not None
-        parts = self._node.parts
-        assert parts.participation.member is not None
-        return await self._adjustable_clock.advance(
-            delta_us, parts.participation.member, parts.storage, only_to_next=only_to_next
+        member = self._node.parts.participation.member
+        assert member is not None
+        timers = member.tasks.timers
+        return StoreTimers(
+            self._node.parts.storage,
+            member.replica.commit_index,
+            timers.poll,
+            lambda: timers.fired,
+            lambda: timers.counts().waiting,
         )
 
     async def _ends(self) -> list[int]:

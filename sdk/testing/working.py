@@ -11,10 +11,7 @@ itself decides what counts as a failure, as it does in production, and ends with
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import (
-    AbstractAsyncContextManager,
-    AsyncContextDecorator,
     AsyncExitStack,
-    ExitStack,
     asynccontextmanager,
     suppress,
 )
@@ -52,7 +49,7 @@ class NodeControl(NamedTuple):
 
 
 class Application:
-    """The consumers and the relay that `MemoryNode.working` runs."""
+    """The consumers and the relay that `working` runs."""
 
     def __init__(
         self, client: Client, node: NodeControl, jobs: list[Job], url: str | None, timeout_s: float
@@ -80,7 +77,7 @@ class Application:
         await self._watched(self._rounds)
 
     async def advance(self, delta: timedelta) -> None:
-        """Move the node's clock forward, and `settle` before, after, and at each due time in between. So
+        """Move the store's clock forward, and `settle` before, after, and at each due time in between. So
         the timers that handlers set meanwhile fire too. If `settle` raises, the clock stays there."""
         left_us = microseconds_of(delta)
         await self.settle()
@@ -180,44 +177,13 @@ def _in_loop_of[T](job: Job, call: Coroutine[Any, Any, T]) -> Awaitable[T]:
 
 
 class BlockingApplication(Blocking):
-    """`Application` without `await`, which a plain `with` gets from `MemoryNode.working`."""
+    """`Application` without `await`, which a plain `with` gets from `working`."""
 
     def __init__(self, thread: LoopThread, application: Application) -> None:
         self._thread, self._target = thread, application
 
     settle = blocking(Application.settle)
     advance = blocking(Application.advance)
-
-
-class Working(AsyncContextDecorator):
-    """The result of `MemoryNode.working`, for `async with` or for `with`."""
-
-    def __init__(
-        self, run: Callable[[object], AbstractAsyncContextManager[Application]], target: object
-    ) -> None:
-        self._run, self._target = run, target
-
-    async def __aenter__(self) -> Application:
-        self._block = self._run(self._target)
-        return await self._block.__aenter__()
-
-    async def __aexit__(self, *raised: Any) -> bool | None:
-        return await self._block.__aexit__(*raised)
-
-    def __enter__(self) -> BlockingApplication:
-        with ExitStack() as stack:
-            # Plain factories run in the test's thread, as they run outside the loop in a worker.
-            block = self._run([] if self._target in ((), []) else load(self._target, stack))
-            thread = LoopThread("application")
-            thread.start()
-            stack.callback(thread.stop)
-            application = thread.wait(block.__aenter__())
-            stack.push(lambda *raised: thread.wait(block.__aexit__(*raised)))
-            self._stack = stack.pop_all()
-        return BlockingApplication(thread, application)
-
-    def __exit__(self, *raised: Any) -> bool | None:
-        return self._stack.__exit__(*raised)
 
 
 @asynccontextmanager
@@ -230,14 +196,14 @@ async def working(
     *,
     real_retries: bool,
 ) -> AsyncIterator[Application]:
-    """`MemoryNode.working`. `client` is a new client of the node."""
+    """`StoreForTests.working`. `client` is a new client of the store."""
 
     def check(job: Job) -> None:
         own, kind = job.store, "group" if job.schedule is None else "job"
-        if isinstance(own, Client) and own._seeds != client._seeds:
+        if isinstance(own, Client) and (own._seeds, own._database) != (client._seeds, client._database):
             raise InvalidRequest(
-                f"the client of {kind} {job.name!r} is not one of the test's node. Declare it in a"
-                " function, on a client with the node's `address` and `secret`"
+                f"the client of {kind} {job.name!r} is not one of the test's store. Declare it in a"
+                " function, on a client with the store's `address` and `secret`"
             )
 
     async with AsyncExitStack() as stack:

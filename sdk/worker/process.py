@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from queue import Empty, SimpleQueue
-from typing import Any, Literal
+from typing import Literal
 
 from structlog.typing import FilteringBoundLogger
 
@@ -29,6 +29,7 @@ from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.worker.blocked_loop import BLOCKED_S, StopRecorder
 from allsource.worker.health import health_address, reasons_of, serving
+from allsource.worker.jobs import JobTasks
 from allsource.worker.log import worker_log
 from allsource.worker.metrics import WorkerMetrics
 from allsource.worker.relays import relay_beside
@@ -162,45 +163,18 @@ class _Worker:
         return not self._stop.is_set()
 
     async def _run_jobs(self) -> None:
-        tasks = [asyncio.create_task(self._run_job(job)) for job in self._jobs]
+        def on_failure(what: str, error: BaseException, job: Job) -> None:
+            self.fail(what, error, job=job.name)
+
+        tasks = JobTasks(self._jobs, on_failure, lambda job: self._requests.put(f"{job.name} has ended"))
         address = {} if self._address is None else {"health": "{}:{}".format(*self._address)}
         self._log.info("worker started", jobs=[job.name for job in self._jobs], **address)
         await self._stop.wait()
-        tasks += [
-            asyncio.create_task(self._stop_job(job))
-            for job, task in zip(self._jobs, tasks, strict=True)
-            if not task.done()
-        ]
-        ending = asyncio.gather(*tasks, return_exceptions=True)
-        aborting = asyncio.create_task(self._abort.wait())
-        either: list[asyncio.Future[Any]] = [ending, aborting]
-        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        aborting.cancel()
-        if not ending.done():
+        late = await tasks.stop(self._abort.wait())
+        if not tasks.have_ended:
             self.status = FAILED
-            late = [job.name for job, task in zip(self._jobs, tasks, strict=False) if not task.done()]
             self._log.error("cancelling the work in progress, which will be repeated", jobs=late)
-            for task in tasks:
-                task.cancel()
-            await ending
-
-    async def _run_job(self, job: Job) -> None:
-        try:
-            await job.run()
-        except (Exception, SystemExit) as error:
-            self.fail("a job failed", error, job=job.name)
-        except asyncio.CancelledError as error:
-            if not self._abort.is_set():
-                self.fail("a job failed", error, job=job.name)
-            raise
-        finally:
-            self._requests.put(f"{job.name} has ended")
-
-    async def _stop_job(self, job: Job) -> None:
-        try:
-            await job.stop()
-        except Exception as error:
-            self.fail("a job could not be stopped", error, job=job.name)
+            await tasks.cancel()
 
     def _reasons(self) -> list[str]:
         if self._stop.is_set():

@@ -73,10 +73,15 @@ def load(target: object, stack: ExitStack | AsyncExitStack) -> list[Job]:
 
 
 async def start(
-    loaded: list[Job], stack: AsyncExitStack, check: Callable[[Job], None] = lambda job: None
+    loaded: list[Job],
+    stack: AsyncExitStack,
+    check: Callable[[Job], None] = lambda job: None,
+    *,
+    disconnects: bool = True,
 ) -> list[Job]:
     """Call the asynchronous factories, and open the clients that are not open. Raises as `load` does.
-    `check` can refuse a job before its client connects."""
+    `check` can refuse a job before its client connects. Unless it `disconnects`, a blocking client stays
+    connected afterwards, for the application's own threads."""
     jobs: dict[int, Job] = {}
     for job in await _call_factories(loaded, stack):
         name = job.name if job.consumer is None else job.consumer._options.group
@@ -85,7 +90,7 @@ async def start(
             raise InvalidRequest(f"the targets name {name} twice")
     for job in jobs.values():
         check(job)
-        await _open_client(job, stack)
+        await _open_client(job, stack, disconnects=disconnects)
     return list(jobs.values())
 
 
@@ -170,11 +175,13 @@ async def _call_factories(loaded: list[Job], stack: AsyncExitStack) -> list[Job]
     return jobs
 
 
-async def _open_client(job: Job, stack: AsyncExitStack) -> None:
+async def _open_client(job: Job, stack: AsyncExitStack, *, disconnects: bool) -> None:
     client = job.store
     if isinstance(job.value, BlockingConsumer | BlockingSchedule):
         blocking = job.value._client
-        if not blocking._thread.is_connected:  # not closed afterwards, because a module may share it
+        if not disconnects:
+            await in_own_thread(blocking._thread.connected)
+        elif not blocking._thread.is_connected:  # not closed afterwards, because a module may share it
             stack.push_async_callback(in_own_thread, blocking._thread.disconnect)
             await in_own_thread(blocking.open)
     elif isinstance(client, Client) and client._dispatcher is None:

@@ -306,6 +306,10 @@ class LogEngine(LocalEngine):
         """An id that the store keeps for life. A restored checkpoint has its own."""
         return self._storage.identity.replica_id
 
+    def now_us(self) -> int:
+        """The time by which it dates events and fires timers."""
+        return self._clock_us()
+
     # -- appending
 
     def append(

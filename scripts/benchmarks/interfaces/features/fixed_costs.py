@@ -14,7 +14,10 @@ LIBRARIES, CLIENT = "import asyncio, msgpack, msgspec, zstandard", "from allsour
 REPOSITORY = "import allsource; allsource.BlockingRepository('memory://').__enter__()"
 PYTEST = "-m pytest -q --disable-plugin-autoload -p pytest_asyncio.plugin -p allsource.testing"
 TEST_MODULE = """import pytest
-from allsource import NewEvent
+from allsource import NewEvent, testing
+@pytest.fixture
+def store(request):  # 0.13 has only the node
+    return request.getfixturevalue(getattr(testing, "allsource_store", testing.allsource_node).__name__)
 @pytest.mark.asyncio
 @pytest.mark.parametrize("number", range({}))
 async def {}
@@ -22,11 +25,11 @@ async def {}
 CLIENT_TEST = """test(number, allsource_client):
     await allsource_client.append("order-1", NewEvent.json("OrderPlaced", {"total": number}))
     assert (await allsource_client.read_stream("order-1")).events"""
-CONSUMER_TEST = """test(number, allsource_node, allsource_client):
+CONSUMER_TEST = """test(number, store, allsource_client):
     handled = []
     @allsource_client.consumer("billing", prefix="order-")
     async def bill(event, context): handled.append(event)
-    async with allsource_node.working(bill) as app:
+    async with store.working(bill) as app:
         await allsource_client.append("order-1", NewEvent.json("OrderPlaced", {"total": number}))
         await app.settle()
     assert len(handled) == 1"""
