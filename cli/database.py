@@ -77,4 +77,4 @@ async def suspend(url: str) -> None:
 async def expired_under(url: str, policies: Policies) -> list[Expired]:
     """What these policies would delete now, and what consumer groups hold back."""
     async with store_at(url) as store:
-        return await preview(store.fetch, policies, time_ns() // 1000)
+        return await preview(store, store.fetch, policies, time_ns() // 1000)

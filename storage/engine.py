@@ -47,6 +47,14 @@ class Engine(Protocol):
         returns one page, and sees every append that has returned, unless it is local."""
 
 
+class Asking(NamedTuple):
+    """The engine of a caller that has only a function for its requests."""
+
+    submit: Callable[[Any], Awaitable[Any]]
+    partition_count: int
+    reads_all_partitions: bool = False
+
+
 class Paced(NamedTuple):
     """An engine for background work, which awaits `pause` before each request."""
 

@@ -51,7 +51,7 @@ async def store_view(store: Store) -> dict[str, Any]:
 async def retention_holds(store: Store) -> list[Hold]:
     """The expired events that consumer groups hold back. It reads every stream under a policy."""
     stored, holds = await store.stored_policies(), Holds()
-    for expired in await preview(store.fetch, stored.in_effect, time_ns() // 1000):
+    for expired in await preview(store, store.fetch, stored.in_effect, time_ns() // 1000):
         holds.add(expired)
     return holds.listed()
 

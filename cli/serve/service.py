@@ -265,7 +265,7 @@ class DatabaseService:
         """What these policies would delete now from the streams with a prefix in `under`, by partition."""
         effects: list[dict[str, Effect]] = [{} for _ in range(self.partitions)]
         for expired in await self.with_store(
-            lambda store: preview(store.fetch, policies, time_ns() // 1000)
+            lambda store: preview(store, store.fetch, policies, time_ns() // 1000)
         ):
             if expired.stream.startswith(under):
                 expired.add_to(effects[expired.partition])

@@ -15,9 +15,8 @@ from allsource.cluster.protocol.requests import (
     ReadRequest,
     ReadStream,
     StreamPage,
-    StreamsPage,
-    of_types,
 )
+from allsource.storage.engine import Asking, events, streams_in
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.stream_names.group_filter import GroupFilter
@@ -43,7 +42,7 @@ class GroupReads:
         *,
         local: bool = False,
     ) -> None:
-        self._ask = ask
+        self._ask, self._engine = ask, Asking(ask, partition_count)
         self.partition_count = partition_count
         self._local = local
 
@@ -53,14 +52,8 @@ class GroupReads:
 
     async def groups_in(self, partition: int) -> list[str]:
         """The groups whose own streams are in this partition, including deleted ones."""
-        names, after = list[str](), ""
-        while True:
-            page: StreamsPage = await self._ask(
-                ListStreams(partition, GROUPS, after, _PAGE, local=self._local)
-            )
-            names += filter(None, (group_of_stream(info.stream) for info in page.streams))
-            if not (after := page.next_after):
-                return names
+        infos = streams_in(self._engine, ListStreams(partition, GROUPS, "", _PAGE, local=self._local))
+        return [name async for info in infos if (name := group_of_stream(info.stream))]
 
     async def assignment(self, group: str) -> MemberShare:
         """Which members hold the group's partitions."""
@@ -78,21 +71,15 @@ class GroupReads:
         return mark
 
     async def read_stream(
-        self,
-        stream: str,
-        *,
-        from_version: int | None = None,
-        limit: int = _PAGE,
-        backward: bool = False,
-        types: tuple[str, ...] = (),
+        self, stream: str, *, from_version: int | None = None, limit: int = _PAGE, backward: bool = False
     ) -> _Page:
         """One page of a stream."""
         page: StreamPage = await self._ask(
-            ReadStream(stream, from_version or 0, limit, not backward, types, local=self._local)
+            ReadStream(stream, from_version or 0, limit, not backward, local=self._local)
         )
-        return _Page(of_types(page.events(), types, ()), page.next_from, page.current_version)
+        return _Page(page.events(), page.next_from, page.current_version)
 
-    async def stream(
+    def stream(
         self,
         stream: str,
         *,
@@ -102,9 +89,5 @@ class GroupReads:
         page: int = _PAGE,
     ) -> AsyncGenerator[Event]:
         """The events of a stream."""
-        while from_version != 0:
-            events, from_version, _ = await self.read_stream(
-                stream, from_version=from_version, limit=page, backward=backward, types=tuple(types)
-            )
-            for event in events:
-                yield event
+        read = ReadStream(stream, from_version or 0, page, not backward, tuple(types), local=self._local)
+        return events(self._engine, read)

@@ -231,7 +231,7 @@ class Scavenger:
         *,
         background: Background,
         submit: SubmitSystem,
-        preparations: Mapping[str, Callable[[], Awaitable[None]]],
+        preparations: Mapping[str, Callable[[], Awaitable[object]]],
         count_first: Callable[[int, int], Iterator[None]],
         last_backup: LastBackup,
         sender: Sender | None,

@@ -1,9 +1,7 @@
 """The background rounds that turn the retention policies into deletion records.
 
-A round plans over this node's committed log (`model.cleanup.retention_plan`), and submits the truncations
-of the partitions that it leads as any client would. A truncation names a version, so it stays correct if
-the leader changes meanwhile. Before each batch, the round confirms that its policy is still the same,
-and leaves out the streams that a consumer group may need again.
+A round plans over this node's committed log (`model.cleanup.retention_plan`), and `upkeep.retention`
+submits the truncations of the partitions that it leads as any client would.
 
 Each policy has a *pass* of its own, and the passes take turns. A long one continues in the next rounds,
 which start new passes for the other policies. A change restarts only the passes that it concerns.
@@ -13,14 +11,13 @@ Until the first policy is set, a node with a replica of the policies' partition 
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import (
-    AppendResult,
     MarkState,
     PartitionPage,
     ReadMark,
@@ -30,47 +27,43 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.admission.users import Users
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
-from allsource.node.requests.internal import SubmitSystem, call
-from allsource.node.retention.groups import KnownGroups, default_prefixes, existing_groups
+from allsource.node.requests.internal import NodeEngine, SubmitSystem, call
+from allsource.node.retention.groups import default_prefixes
+from allsource.node.retention.local_logs import SLICE_US, Hosted, LocalLogs
 from allsource.node.retention.suspension import Suspension
 from allsource.storage.concurrency.tasks import gather_all
-from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
-from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.cleanup.followers import Follower, followers_in
-from allsource.storage.model.cleanup.pace import Pace
 from allsource.storage.model.cleanup.retention_plan import Effect as Effect
 from allsource.storage.model.cleanup.retention_plan import (
     Expired,
-    GroupPosition,
-    Holds,
     RetentionPlanner,
-    may_need_more,
     policies_at,
-    position_in,
 )
 from allsource.storage.model.cleanup.retention_plan import Hold as Hold
-from allsource.storage.model.cleanup.retention_sizes import RetentionLog
-from allsource.storage.model.deletion.deletions import expiry
 from allsource.storage.model.deletion.retention import (
     Policies,
-    RetentionPolicy,
     StoredPolicies,
     policy_for,
     policy_scope,
 )
-from allsource.storage.model.deletion.taken import READING_TYPES
-from allsource.storage.model.entry import Entry, LocatedPart
-from allsource.storage.model.errors import AllsourceError, Overloaded, Unavailable
-from allsource.storage.model.events import new_event_id
+from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.history import unstamped
-from allsource.storage.model.partition import POLICY_STREAM, partition_of, partition_of_tag
+from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.recovery.forced import RESTORED
 from allsource.storage.model.stream_names.groups import (
-    DELETED,
     mark_of_group,
-    parked_stream,
+)
+from allsource.storage.upkeep.holders import Holders
+from allsource.storage.upkeep.logs import Logs
+from allsource.storage.upkeep.retention import (
+    BATCH,
+    Expiry,
+    LogTruncation,
+    Pass,
+    Signal,
+    Steps,
+    waits_for_groups,
 )
 
 ROUND_INTERVAL_US = 500_000
@@ -81,144 +74,18 @@ ROUND_US = 2_000_000
 """After this time, a round leaves its unfinished passes to the next one."""
 IDLE_PAUSE_US = 15_000_000
 """The pause while there are no policies. A node without a replica of their partition must ask."""
-SLICE_US = 2_000
 SLICE_PAUSE_S = 0.006
 """A background round rests this long after each slice of work."""
-BATCH = 64
-"""The most truncations in flight."""
 CATCH_UP_US = 2_000_000
 """How long a replica may take to reach its leader's state before it counts as outdated."""
 
-_STEP = 1024
-"""How many parked events are indexed in one step."""
-_REPLICA_DROPPED = "this node gave up a replica while it applied retention; try again"
 
-Groups = Mapping[str, tuple[str, ...]]
-"""By name, the `GroupPosition.within` of each group."""
+class _Running(NamedTuple):
+    """The unfinished pass of the policy for `prefix`."""
 
-
-class GroupPositions:
-    """Reads the groups' progress from a node's log. It reads each link to a parked event only once.
-
-    A group exists until it is deleted, with or without members. Each claim of a partition records the
-    prefix that the member follows (`groups.scope_mark`). Without such a record for the current claim, the
-    group follows all that its filter allows: it was reset, or has not claimed the partition yet.
-    """
-
-    def __init__(self, store: RetentionLog, pace: Pace) -> None:
-        self._pace = pace
-        self._store = store
-        self._parked: dict[int, dict[str, _Parked]] = {}
-
-    def read(
-        self, partition: int, bound: int, groups: Groups
-    ) -> Generator[None, None, list[GroupPosition]]:
-        """The groups as of the committed log index `bound`. Yields after each short step."""
-        known = self._parked.get(partition, {})
-        self._parked[partition] = parked = {
-            name: known.get(name) or _Parked(self._store, partition, name) for name in groups
-        }
-        positions = []
-        for name, within in groups.items():
-            yield from parked[name].follow(bound, self._pace)
-            position = yield from self._pace.read(self._position, partition, name, within, bound)
-            positions.append(position._replace(parked=parked[name].versions))
-        return positions
-
-    def may_need_more(
-        self, partition: int, stream: str, planned: Sequence[GroupPosition], groups: Groups
-    ) -> bool:
-        """Whether a group that follows the stream was created, reset or claimed again since `read` returned
-        `planned`. Uncommitted entries count, because they precede any truncation that is submitted now."""
-        current = (
-            self._position(partition, name, within, NUMBER_MAX)
-            for name, within in groups.items()
-            if stream.startswith(within)
-        )
-        return may_need_more(stream, planned, current)
-
-    def _position(self, partition: int, group: str, within: tuple[str, ...], bound: int) -> GroupPosition:
-        return position_in(lambda name: self._store.mark(partition, name, index_max=bound), group, within)
-
-
-class _Parked:
-    """One group's parked events in one partition."""
-
-    def __init__(self, store: RetentionLog, partition: int, group: str) -> None:
-        self.versions: dict[str, list[int]] = {}
-        """As in `GroupPosition.parked`."""
-        self._store = store
-        self._partition = partition
-        self._links = parked_stream(group, partition, store.partition_count)
-        self._events: dict[int, tuple[str, int]] = {}
-        """The stream and version at each parked position."""
-        self._read = self._indexed = 0
-        """The last link that `_events` accounts for, and the last one that `versions` does."""
-
-    def follow(self, bound: int, pace: Pace) -> Iterator[None]:
-        """Apply the new links up to the committed log index `bound`. It may be abandoned at any step."""
-        head = yield from pace.read(self._store.head, self._partition, self._links)
-        version = head.version if head is not None and not self._read else 0
-        # Only the links from the last `DELETED` count.
-        while version and (link_part := (yield from pace.read(self._part, version))):
-            entry, located = link_part
-            version = located.part.first_version - 1
-            if entry.index <= bound and DELETED in located.part.types:
-                self._read = version
-                break
-            yield
-        while (
-            head
-            and self._read < head.version
-            and (link_part := (yield from pace.read(self._part, self._read + 1)))
-        ):
-            entry, located = link_part
-            if entry.index > bound:
-                break
-            for link in entry.events_of(located):
-                event = parked_event(link)
-                apply_link(self._events, link, (event.stream, event.version) if event else ("", 0))
-            self._read = located.part.last_version
-            yield
-        if self._indexed != self._read:
-            versions: dict[str, list[int]] = {}
-            for count, position in enumerate(sorted(self._events), 1):
-                stream, version = self._events[position]
-                versions.setdefault(stream, []).append(version)
-                if not count % _STEP:
-                    yield
-            self.versions, self._indexed = versions, self._read
-
-    def _part(self, version: int) -> tuple[Entry, LocatedPart] | None:
-        for piece in self._store.slices(self._partition, self._links, version, forward=True, slices_max=1):
-            (entry,) = self._store.entries_at(self._partition, [piece.index])
-            return entry, entry.located_parts()[piece.part]
-        return None
-
-
-class _PlannerRun(NamedTuple):
-    """One run of a planner."""
-
-    planner: RetentionPlanner
-    progress: GroupPositions
-    hosted: Mapping[int, object]
-    """The Raft groups whose logs it reads."""
-    names: Groups
-    """The consumer groups that it waits for."""
-    groups: dict[int, list[GroupPosition]]
-    """Their progress by partition, which the run fills in."""
-
-
-@dataclass
-class _Pass:
-    """One application of one policy."""
-
-    policy: RetentionPolicy
-    run: _PlannerRun
-    steps: Iterator[Expired | None]
+    prefix: str
     began_us: int
-    holds: Holds = field(default_factory=Holds)
-    batch: list[Expired] = field(default_factory=list)
+    work: Pass
 
 
 class Retention:
@@ -228,7 +95,7 @@ class Retention:
         self,
         storage: Storage,
         replica: Replica,
-        hosted: Mapping[int, object],
+        hosted: Hosted,
         submit: SubmitSystem,
         suspension: Suspension,
         *,
@@ -251,13 +118,21 @@ class Retention:
         self._earliest_us = earliest_us
         self._timestamp_us = timestamp_us
         self._log = log
-        self._users = users
-        self._known_groups: KnownGroups = {}
+        self._local = LocalLogs(storage, replica, hosted, background, steady_us, self._rest_s)
+        engine = NodeEngine(submit, storage.partition_count)
+        self._new_holders = partial(Holders, engine, lambda group: default_prefixes(users(), group))
+        ends = Logs(
+            storage, dict.fromkeys(range(engine.partition_count), NUMBER_MAX), background.turn, background
+        )
+        truncate = LogTruncation(engine, ends, replica.is_leader)
+        self._expiry = Expiry(
+            self._new_holders(), self._in_effect, truncate, may_truncate=replica.is_leader
+        )
         self._failures = LogBackoff(steady_us)
-        self._planner, self._positions = self._without_caches(())
-        self._cached_groups: Mapping[int, object] = {}
-        """The Raft groups whose logs these two may have read."""
-        self._passes: deque[_Pass] = deque()
+        self._planner = RetentionPlanner(storage, (), background)
+        self._cached_groups: Hosted = {}
+        """The Raft groups whose logs the planner may have read."""
+        self._passes: deque[_Running] = deque()
         """The unfinished passes, in the order of their turns."""
         self._scopes: dict[str, object] = {}
         """By prefix, the `policy_scope` that its pass applies."""
@@ -265,8 +140,6 @@ class Retention:
         """By prefix, the earliest start of the next pass."""
         self._needs_exact: set[str] = set()
         """The prefixes for which an exact pass has yet to finish."""
-        self._unrested_us = 0
-        """The time worked since the last rest."""
         self._preparation_us = 0
         """How long the last round took to read the policies and the groups."""
         self._lock = asyncio.Lock()
@@ -283,7 +156,11 @@ class Retention:
         """The newest policies that this node knows of."""
         self.holds: list[Hold] = []
         """What each policy's last pass found in this node's replicas."""
-        self.deleted_events = 0
+
+    @property
+    def deleted_events(self) -> int:
+        """How many events this node's rounds have deleted."""
+        return self._expiry.deleted_events
 
     def poll(self) -> None:
         """Start a round if one is due."""
@@ -317,30 +194,29 @@ class Retention:
     async def preview(self, policies: Policies, under: tuple[str, ...]) -> dict[int, list[Effect]]:
         """What these policies would delete now from the streams with a prefix in `under`, in each
         partition of which this node has a current replica."""
-        names = await self._groups_for(policies)
-        hosted = await self._current(self._data_groups(), names)
-        run = _PlannerRun(*self._without_caches(policies, saves=False), hosted, names, {})
-        effects: dict[int, dict[str, Effect]] = {partition: {} for partition in hosted}
-        bounds = await self._read_groups(run)
+        holders, waits = self._new_holders(), waits_for_groups(policies)
+        logs = self._local.of(
+            await self._current(self._local.hosted(), await holders.groups() if waits else ())
+        )
+        groups = await holders.positions(logs) if waits else {}
+        planner = RetentionPlanner(self._storage, policies, self._background, saves=False)
+        effects: dict[int, dict[str, Effect]] = {partition: {} for partition in logs.bounds}
         enclosing = [policy_for(policies, prefix) for prefix in under]
         for policy in policies:
             if policy.prefix.startswith(under) or policy in enclosing:
-                steps = run.planner.round(
-                    self._timestamp_us(), bounds, groups=run.groups, exact=True, only=policy
+                steps = planner.round(
+                    self._timestamp_us(), logs.bounds, groups=groups, exact=True, only=policy
                 )
-                is_done = False
-                while not is_done:
-                    found, is_done = await self._slice(run, steps)
-                    for expired in found:
-                        if expired.stream.startswith(under):
-                            expired.add_to(effects[expired.partition])
+                async for step in self._in_slices(steps, logs):
+                    if isinstance(step, Expired) and step.stream.startswith(under):
+                        step.add_to(effects[step.partition])
         return {partition: list(sums.values()) for partition, sums in effects.items()}
 
-    def _without_caches(
-        self, policies: Policies, *, saves: bool = True
-    ) -> tuple[RetentionPlanner, GroupPositions]:
-        storage, pace = self._storage, self._background
-        return RetentionPlanner(storage, policies, pace, saves=saves), GroupPositions(storage, pace)
+    def _rest_s(self) -> float:
+        return 0 if self._is_awaited else SLICE_PAUSE_S
+
+    async def _in_effect(self) -> Policies:
+        return (await self._suspension.policies()).in_effect
 
     def _is_due(self, now: int) -> bool:
         if self._suspension.is_due():
@@ -405,106 +281,59 @@ class Retention:
     async def _start_passes(self) -> None:
         """Start a pass for each policy that is due and has none. A changed one starts again."""
         policies = self._learn(await self._suspension.policies()).in_effect
-        names, hosted = await self._groups_for(policies), self._data_groups()
+        hosted = self._local.hosted()
         if any(policy.size for policy in policies):  # an outdated replica may count deleted events
             hosted = await self._current(hosted, ())
-        if not self._still_hosts(self._cached_groups):
-            self._planner, self._positions = self._without_caches(policies)
+        if has_lost_replica := not self._local.still_hosts(self._cached_groups):
             self._passes.clear()
-        if policies != self._planner.policies:
-            self._planner, _ = self._without_caches(policies)
-        planner, self._cached_groups = self._planner, self._data_groups()
+        if has_lost_replica or policies != self._planner.policies:
+            self._planner = RetentionPlanner(self._storage, policies, self._background)
+        planner, self._cached_groups = self._planner, self._local.hosted()
         self._forget_changed(policies)
-        run = _PlannerRun(planner, self._positions, hosted, names, {})
-        bounds = await self._read_groups(run)
+        logs = self._local.of(hosted)
+        groups = await self._expiry.holders.positions(logs) if waits_for_groups(policies) else {}
+        await logs.pause()
         # Followers plan too if a group can hold events back, so that every node's status names the group.
-        partitions = [p for p in hosted if run.groups[p] or self._replica.is_leader(p)]
-        running, now = {each.policy.prefix for each in self._passes}, self._steady_us()
+        partitions = [p for p in hosted if groups.get(p) or self._replica.is_leader(p)]
+        running, now = {each.prefix for each in self._passes}, self._steady_us()
         for policy in planner.policies:
             if policy.prefix not in running and now >= self._pass_at.get(policy.prefix, now):
                 exact = policy.prefix in self._needs_exact
                 steps = planner.round(
                     self._earliest_us(),
-                    bounds,
+                    logs.bounds,
                     partitions=partitions,
-                    groups=run.groups,
+                    groups=groups,
                     exact=exact,
                     only=policy,
                 )
-                self._passes.append(_Pass(policy, run, steps, now))
+                work = Pass(policies, self._in_slices(steps, logs), groups)
+                self._passes.append(_Running(policy.prefix, now, work))
 
     def _forget_changed(self, policies: Policies) -> None:
         """End the passes of changed and removed policies. The next pass of a changed one is exact."""
         scopes = {policy.prefix: policy_scope(policies, policy) for policy in policies}
         same = {prefix for prefix, scope in scopes.items() if self._scopes.get(prefix) == scope}
-        self._passes = deque(each for each in self._passes if each.policy.prefix in same)
+        self._passes = deque(each for each in self._passes if each.prefix in same)
         self._pass_at = {prefix: at for prefix, at in self._pass_at.items() if prefix in same}
         self._needs_exact = scopes.keys() - (same - self._needs_exact)
         self._scopes, self.holds = scopes, [hold for hold in self.holds if hold.prefix in scopes]
 
-    async def _take_turn(self, current: _Pass) -> bool:
-        """Advance a pass, and queue it again unless it has ended. Returns False as `_truncate` does."""
-        batch, prefix = current.batch, current.policy.prefix
-        found, is_done = await self._slice(current.run, current.steps, BATCH - len(batch))
-        for expired in found:
-            current.holds.add(expired)
-            if expired.events and self._replica.is_leader(expired.partition):
-                batch.append(expired)
-        is_ready = len(batch) == BATCH or (is_done and batch)
-        if is_ready and not await self._truncate(current.run, batch, current.policy):
+    async def _take_turn(self, running: _Running) -> bool:
+        """Advance a pass, and queue it again unless it has ended. Returns False if its policy changed."""
+        prefix, began_us, work = running
+        if not await self._expiry.advance(work):
             return False
-        if is_done:
+        if work.is_complete:
             now, others = self._steady_us(), [hold for hold in self.holds if hold.prefix != prefix]
-            self.holds = sorted(others + current.holds.listed())
-            self._pass_at[prefix] = now + max(PAUSE_US, 3 * (now - current.began_us))
+            self.holds = sorted(others + work.holds.listed())
+            self._pass_at[prefix] = now + max(PAUSE_US, 3 * (now - began_us))
             self._needs_exact.discard(prefix)
         else:
-            self._passes.append(current)
+            self._passes.append(running)
         return True
 
-    async def _truncate(self, run: _PlannerRun, batch: list[Expired], policy: RetentionPolicy) -> bool:
-        """Commit and clear the batch. Returns False instead if its policy has changed."""
-        names = await self._groups_for((policy,))
-        newest = (await self._suspension.policies()).in_effect
-        if policy not in newest or policy_scope(newest, policy) != policy_scope(
-            run.planner.policies, policy
-        ):
-            return False
-
-        async def truncate(expired: Expired) -> None:
-            planned = run.groups[expired.partition]
-            # Nothing is awaited between this check and the request, which is queued behind the log's end.
-            is_needed = policy.wait_for_groups and await self._background.run(
-                run.progress.may_need_more, expired.partition, expired.stream, planned, names
-            )
-            if is_needed or not self._replica.is_leader(expired.partition):
-                return
-            command, partitions = expiry(expired.stream, expired.before), self._storage.partition_count
-            await call(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)
-            self.deleted_events += expired.events
-
-        async def truncate_in_time(expired: Expired) -> None:
-            while True:
-                try:
-                    return await truncate(expired)
-                except Overloaded as error:
-                    if error.details.get("reason") != READING_TYPES:
-                        raise
-
-        await gather_all(map(truncate_in_time, batch))
-        batch.clear()
-        return True
-
-    async def _groups_for(self, policies: Policies) -> Groups:
-        if not any(policy.wait_for_groups for policy in policies):
-            return {}
-        groups = await existing_groups(self._submit, self._storage.partition_count, self._known_groups)
-        return {
-            name: each.or_else(() if each.is_defined else default_prefixes(self._users(), name))
-            for name, each in groups.items()
-        }
-
-    async def _current(self, hosted: Mapping[int, object], names: Iterable[str]) -> dict[int, object]:
+    async def _current(self, hosted: Hosted, names: Iterable[str]) -> dict[int, object]:
         """Those replicas that soon have their leader's events, and its positions of these groups."""
 
         async def is_current(partition: int) -> bool:
@@ -529,57 +358,20 @@ class Retention:
         results = await gather_all(map(is_current, hosted))
         return {partition: hosted[partition] for partition, ok in zip(hosted, results, strict=True) if ok}
 
-    async def _read_groups(self, run: _PlannerRun) -> dict[int, int]:
-        """Fill in `run.groups`, and return the commit indexes at which they were read."""
-        bounds: dict[int, int] = {}
-        followers: dict[Follower, int] = {}
-
-        def every_step() -> Iterator[None]:
-            bounds.update({partition: self._replica.commit_index(partition) for partition in run.hosted})
-            for partition, bound in bounds.items():
-                run.groups[partition] = yield from run.progress.read(partition, bound, run.names)
-                yield None
-            if any(policy.wait_for_groups for policy in run.planner.policies):
-                followers.update((yield from followers_in(self._storage, bounds, self._background)))
-
-        steps, is_done = every_step(), False
-        while not is_done:
-            _, is_done = await self._slice(run, steps)
-        for follower, home in followers.items():
-            own = partition_of_tag(follower.tag, self._storage.partition_count)
-            mark = await call(self._submit, ReadMark(own, follower.mark), MarkState)
-            if not self._still_hosts(run.hosted):
-                raise Unavailable(_REPLICA_DROPPED)
-            run.groups[home].append(
-                await self._background.run(follower.in_log, self._storage, mark.position)
-            )
-        return bounds
-
-    async def _slice(
-        self, run: _PlannerRun, steps: Iterator[Expired | None], found_max: int = BATCH
-    ) -> tuple[list[Expired], bool]:
-        """Take steps for a short time. Returns what they found, and whether they have ended. Raises
-        `Unavailable` if a replica was dropped."""
-        if self._unrested_us >= SLICE_US:
-            await asyncio.sleep(0 if self._is_awaited else SLICE_PAUSE_S)
-            self._unrested_us = 0
-        await self._background.turn()
-        if not self._still_hosts(run.hosted):
-            raise Unavailable(_REPLICA_DROPPED)
-        found: list[Expired] = []
-        began_us, is_done = self._steady_us(), False
-        for expired in steps:
-            if expired is not None:
-                found.append(expired)
-            if len(found) == found_max or self._steady_us() - began_us >= SLICE_US:
-                break
-        else:
-            is_done = True
-        self._unrested_us += self._steady_us() - began_us
-        return found, is_done
-
-    def _data_groups(self) -> dict[int, object]:
-        return {p: group for p, group in self._hosted.items() if p < self._storage.partition_count}
-
-    def _still_hosts(self, groups: Mapping[int, object]) -> bool:
-        return all(self._hosted.get(partition) is group for partition, group in groups.items())
+    async def _in_slices(self, steps: Iterator[Expired | None], logs: Logs) -> Steps:
+        """Take a planner's steps, a short time in each turn. The logs may be gone after any `yield`."""
+        while True:
+            await logs.pause()
+            found: list[Expired] = []
+            until_us, is_done = self._steady_us() + SLICE_US, False
+            for step in steps:
+                found += [step] if step else []
+                if len(found) == BATCH or self._steady_us() >= until_us:
+                    break
+            else:
+                is_done = True
+            for expired in found:
+                yield expired
+            if is_done:
+                return
+            yield Signal.TURN

@@ -15,7 +15,6 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
-from functools import partial
 from itertools import repeat
 from pathlib import Path
 from time import time_ns
@@ -39,7 +38,6 @@ from allsource.storage.embedded.scavenging import (
     ScavengedStore,
     ScavengeResult,
 )
-from allsource.storage.engine import remove
 from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.answers import (
@@ -234,7 +232,8 @@ class LogEngine(LocalEngine):
             ScavengedStore(
                 lambda: self._still(storage),
                 self._durable_end,
-                partial(remove, self),
+                self,
+                self._policies,
                 self._remove_snapshots,
             )
         )

@@ -8,11 +8,10 @@ runs it one call at a time, and throttles the background runs.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import Context
 from functools import partial
-from itertools import islice
 from time import monotonic
 from typing import NamedTuple
 
@@ -21,24 +20,23 @@ import msgspec
 from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.concurrency.tasks import has_ended_elsewhere
 from allsource.storage.concurrency.threads import in_thread
+from allsource.storage.engine import Engine, Paced
 from allsource.storage.interface import Storage, needs_purge
 from allsource.storage.model.answers import ScavengeResult as ScavengeResult
-from allsource.storage.model.arguments import describe_value
-from allsource.storage.model.cleanup.followers import followers_in
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.cleanup.retention_plan import (
-    Expired,
-    GroupPosition,
     Progress,
     RetentionPlanner,
-    policies_at,
 )
 from allsource.storage.model.cleanup.scavenge import Scavenge, cleared_of
-from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.deletion.retention import Policies
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
-from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.recovery.restores import WAITING, WaitingPolicies
+from allsource.storage.upkeep.holders import Holders, Positions
+from allsource.storage.upkeep.logs import Logs
+from allsource.storage.upkeep.retention import Expiry, LogTruncation, Pass, Signal, Steps, waits_for_groups
 from allsource.storage.upkeep.snapshots import PROGRESS_KEY
+from allsource.storage.upkeep.stored_errors import ErrorRemoval
 
 DEDUPLICATION_WINDOW_S = 86_400.0
 """For how long after a deletion a retried append of the deleted events is recognized, by default."""
@@ -59,8 +57,6 @@ PURGE_INTERVAL_S = 7 * 86_400
 """The shortest time between two complete purges in the background. One may rewrite most of the store."""
 _PURGED = "repository-purged"
 """The key of the last complete purge's time, and of the number of deletions that it covered."""
-_TRUNCATIONS_AT_ONCE = 64
-"""How many truncations of a retention round share a sync."""
 _PROGRESS = "retention-progress"
 """The key of the place at which an interrupted round of retention continues."""
 SAVE_EVERY_S = 0.25
@@ -204,7 +200,8 @@ class ScavengedStore(NamedTuple):
     """Raises `StorageFault` once the repository is closed."""
     durable_end: Callable[[int], Awaitable[int]]
     """Returns a partition's last index when that is durable."""
-    remove: Callable[[Deletion], Awaitable[object]]
+    engine: Engine
+    policies: Callable[[], Awaitable[Policies]]
     remove_snapshots: Callable[[Run, bytes], Awaitable[bytes]]
 
 
@@ -214,6 +211,7 @@ class LogScavenging:
     def __init__(self, host: ScavengedStore) -> None:
         self._host = host
         self._planner: RetentionPlanner | None = None
+        self._holders, self._errors = Holders(host.engine), ErrorRemoval()
         self._purging: asyncio.Future[None] | None = None
         """The newest purge. Its thread outlives a caller that is cancelled."""
 
@@ -221,6 +219,9 @@ class LogScavenging:
         """Raises `StorageFault` if the repository is closed meanwhile."""
         storage = self._host.storage()
         expired = await self._expire(storage, run) if run.policies else 0
+        if storage.has_deletions or run.is_thorough:
+            engine, logs = Paced(self._host.engine, run.pause), await self._durable_logs(run)
+            await self._errors.remove(engine, logs, is_thorough=run.is_thorough)
         if not storage.has_deletions:  # pruning marks would raise the store's log format (rule 110)
             return ScavengeResult(0, 0)
         before = storage.get_meta(PROGRESS_KEY) or b""
@@ -234,58 +235,57 @@ class LogScavenging:
             )
             steps = scavenge.steps()
             await self._make_room()
-            while await self._advance(steps, run):
+            await self._pause(run)
+            for _ in steps:
                 await self._make_room()
+                await self._pause(run)
             removed += scavenge.removed_bytes
             cleared += cleared_of(self._host.storage(), partition)
         await self._purge(run, cleared)
         return ScavengeResult(expired, removed)
 
-    async def _advance[Step](self, steps: Iterator[Step], run: Run) -> list[Step]:
-        """Pause, and take the next step. Returns its value in a list, which is empty at the end."""
-        await run.pause()
+    async def _pause(self, run: Run | None = None) -> None:
+        if run is not None:
+            await run.pause()
         self._host.storage()  # no step may touch a closed storage
-        return list(islice(steps, 1))
 
-    async def _expire(self, storage: Storage, run: Run) -> int:
-        """Apply the retention policies, and return how many events they deleted."""
-        if self._planner is None or self._planner.policies != run.policies:
-            self._planner = RetentionPlanner(storage, run.policies)
-        start = None if run.is_thorough else _stored_progress(storage)
-        rest = await self._round(self._planner, run, start) if start else 0
-        return rest + await self._round(self._planner, run, None)
-
-    async def _round(self, planner: RetentionPlanner, run: Run, start: Progress | None) -> int:
+    async def _durable_logs(self, run: Run) -> Logs:
         storage = self._host.storage()
         bounds = {each: await self._host.durable_end(each) for each in range(storage.partition_count)}
+        return Logs(storage, bounds, partial(self._pause, run))
 
-        def every_step() -> Iterator[Expired | None]:
-            groups: dict[int, list[GroupPosition]] = {}
-            waits = any(policy.wait_for_groups for policy in run.policies)
-            for follower, home in (yield from followers_in(storage, bounds if waits else ())).items():
-                own = partition_of_tag(follower.tag, storage.partition_count)
-                if mark := storage.mark(own, follower.mark, index_max=bounds[own]):
-                    groups.setdefault(home, []).append(follower.in_log(storage, mark.position))
-            yield from planner.round(run.now_us, bounds, groups=groups, exact=run.is_thorough, start=start)
+    async def _expire(self, storage: Storage, run: Run) -> int:
+        """Finish an interrupted round, and then make a complete one. Returns how many events expired."""
+        if self._planner is None or self._planner.policies != run.policies:
+            self._planner = RetentionPlanner(storage, run.policies)
+        ends = Logs(storage, dict.fromkeys(range(storage.partition_count), NUMBER_MAX), self._pause)
+        expiry = Expiry(self._holders, self._host.policies, LogTruncation(self._host.engine, ends))
+        interrupted = None if run.is_thorough else _stored_progress(storage)
+        for start in (interrupted, None) if interrupted else (None,):
+            logs = await self._durable_logs(run)
+            groups = await self._holders.positions(logs) if waits_for_groups(run.policies) else {}
+            await expiry.advance(
+                Pass(run.policies, self._plan(self._planner, run, logs, groups, start), groups)
+            )
+        return expiry.deleted_events
 
-        steps = every_step()
-        due: list[tuple[Deletion, int]] = []
-        count, saved_s = 0, monotonic()
-        while True:
-            step = await self._advance(steps, run)
-            due += [(command, each.events) for each in step if each and (command := each.command)]
-            saves = not step or (not run.is_thorough and monotonic() - saved_s >= SAVE_EVERY_S)
-            if due and (len(due) == _TRUNCATIONS_AT_ONCE or saves):
-                if policies_at(storage)[0] != run.policies:  # the plan is obsolete
-                    return count
-                await asyncio.gather(*(self._host.remove(command) for command, _ in due))
-                count += sum(events for _, events in due)
-                due.clear()
-            if saves:
-                _store_progress(self._host.storage(), planner.progress if step else None)
+    async def _plan(
+        self, planner: RetentionPlanner, run: Run, logs: Logs, groups: Positions, start: Progress | None
+    ) -> Steps:
+        saved_s = monotonic()
+        await logs.pause()
+        for step in planner.round(
+            run.now_us, logs.bounds, groups=groups, exact=run.is_thorough, start=start
+        ):
+            if step:
+                yield step
+            if not run.is_thorough and monotonic() - saved_s >= SAVE_EVERY_S:
+                yield Signal.COMMIT
+                _store_progress(self._host.storage(), planner.progress)
                 saved_s = monotonic()
-            if not step:
-                return count
+            await logs.pause()
+        yield Signal.COMMIT
+        _store_progress(self._host.storage(), None)
 
     async def _purge(self, run: Run, cleared: int) -> None:
         """`cleared` is the number of deletions whose data has left the log."""

@@ -2,6 +2,5 @@
 
 Modules
     group_records    reads a group's parked events, failures and retries
-    resolved_errors  finds the stored errors that a group no longer needs
     partition_reads  lets a read of many partitions continue without those that are unavailable
 """

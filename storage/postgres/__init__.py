@@ -26,7 +26,7 @@ Modules of the engine
     group_commit   the small appends of many callers as one statement
     scavenging     applies retention, forgets the ids of deleted events, and purges
     leases         lets one process at a time fire timers, and scavenge
-    group_positions  reads how far the consumer groups are, for retention
+    group_positions  reads the marks of consumer groups and followers, for retention
     stored_errors  removes the errors that groups have stored about removed events
     skipping       the versions that an import skips, because their events are deleted
     freshness      fails reads of a standby, a replica or a store that has moved

@@ -204,6 +204,7 @@ class PostgresEngine(LocalEngine):
         )
         self.freshness = Freshness(self._pool, self.target)
         self._scavenging = Scavenging(
+            self,
             self._pool,
             self.target,
             self._policies,

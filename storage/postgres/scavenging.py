@@ -19,6 +19,7 @@ import msgspec
 from allsource.config.schema import Limits
 from allsource.storage.embedded import scavenging
 from allsource.storage.embedded.scavenging import Run, ScavengeResult
+from allsource.storage.engine import Asking, Engine, Paced
 from allsource.storage.model.appends.append import check_append, deletion_request
 from allsource.storage.model.cleanup.retention_plan import (
     Expired,
@@ -42,18 +43,20 @@ from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.deleting import STREAM_STATES, state_in
 from allsource.storage.postgres.driver import IS_WRITABLE, Fetch
 from allsource.storage.postgres.failures import connection_errors, explain
+from allsource.storage.postgres.group_positions import StoredMarks
 from allsource.storage.postgres.leases import Lease, Turn
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.reading import LAST_POSITION
 from allsource.storage.postgres.stored_errors import UNPURGED, StoredErrors
 from allsource.storage.postgres.target import Target
+from allsource.storage.upkeep.holders import Groups, Holders, Positions
+from allsource.storage.upkeep.retention import Expiry, Pass, Signal, Steps
 from allsource.storage.upkeep.snapshots import PROGRESS_KEY
 
 TRUNCATED_AT_ONCE = 20_000
 """The most events that retention deletes in one transaction, which holds the partition's lock."""
 _ROUNDS_MAX = 3
-_POLICIES_CHECKED_EVERY = 64
 _IDLE_AFTER, _IDLE_EVERY = 3, 6
 """After the first number of intervals without a new event, a process runs once in the second number."""
 
@@ -102,12 +105,15 @@ async def remaining_timers(fetch: Fetch) -> ErasedTimers:
     return msgspec.json.decode(found, type=ErasedTimers) if found else ErasedTimers()
 
 
-async def preview(fetch: Fetch, policies: Policies, now_us: int) -> list[Expired]:
+async def preview(engine: Engine, fetch: Fetch, policies: Policies, now_us: int) -> list[Expired]:
     """What the policies would delete now. It is an upper bound for a policy with both `max_count` and
-    `max_bytes`, because a run measures the size after it has applied the count."""
+    `max_bytes`, because a run measures the size after it has applied the count. It also reads a standby."""
+    as_it_is = Asking(lambda read: engine.submit(read._replace(local=True)), PARTITION_COUNT, True)
     by_stream: dict[str, Expired] = {}
-    async for expired in Planner(fetch).expired(Run(policies, now_us, 0, True, partial(asyncio.sleep, 0))):
-        by_stream[expired.stream] = max(expired, by_stream.get(expired.stream, expired))
+    run = Run(policies, now_us, 0, True, partial(asyncio.sleep, 0))
+    async for step in Planner(fetch, Holders(as_it_is)).steps(run, {}):
+        if isinstance(step, Expired):
+            by_stream[step.stream] = max(step, by_stream.get(step.stream, step))
     return list(by_stream.values())
 
 
@@ -116,6 +122,7 @@ class Scavenging:
 
     def __init__(
         self,
+        engine: Engine,
         pool: Pool,
         target: Target,
         policies: Callable[[], Awaitable[Policies]],
@@ -125,6 +132,7 @@ class Scavenging:
         remove_snapshots: Callable[[Run, bytes], Awaitable[bytes]],
     ) -> None:
         """`transact` runs an append's transaction, and `notify` wakes the subscriptions after one."""
+        self._engine, self._holders = engine, Holders(engine)
         self._pool = pool
         self._target = target
         self._policies = policies
@@ -132,7 +140,7 @@ class Scavenging:
         self._clock_us = clock_us
         self._notify = notify
         self._remove_snapshots = remove_snapshots
-        self._planner = Planner(pool.fetch)
+        self._planner = Planner(pool.fetch, self._holders)
         self._errors = StoredErrors(pool)
         self._events = self._idle_intervals = 0
         self._lease = Lease(pool.fetch, "scavenging")
@@ -218,7 +226,7 @@ class Scavenging:
         if (progress := await self._remove_snapshots(run, checked)) != checked:
             await self._pool.fetch(_STORE, PROGRESS_KEY, progress)
         ((records, purged),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
-        await self._errors.remove(records, run.pause, is_thorough=run.is_thorough)
+        await self._errors.remove(Paced(self._engine, run.pause), records, is_thorough=run.is_thorough)
         forget = partial(deleting.forget, until_us=run.forget_until_us, now_us=run.now_us)
         while records and await self._pool.transaction(forget) == deleting.FORGOTTEN_AT_ONCE:
             await run.pause()
@@ -236,33 +244,27 @@ class Scavenging:
 
     async def _expire(self, run: Run, start: Progress | None) -> int:
         """Apply the retention policies, and return how many events they deleted."""
-        count = streams = 0
+        applying = Expiry(self._holders, self._policies, partial(self._truncate_in_steps, run), at_once=1)
         for _ in range(_ROUNDS_MAX):
             with suppress(Overtaken):
-                async for expired in self._planner.expired(run, start):
-                    if not expired.events:
-                        continue
-                    if streams % _POLICIES_CHECKED_EVERY == 0 and await self._policies() != run.policies:
-                        break
-                    streams += 1
-                    try:
-                        count += await self._truncate_in_steps(expired, run)
-                    except AllsourceError:  # if it keeps failing, the next runs must reach the others
-                        self._planner.pass_over(expired, run)
-                        raise
+                groups: Positions = {}
+                await applying.advance(Pass(run.policies, self._planner.steps(run, groups, start), groups))
                 break
         self._planner.progress = None
-        return count
+        return applying.deleted_events
 
-    async def _truncate_in_steps(self, expired: Expired, run: Run) -> int:
-        policy = policy_for(run.policies, expired.stream)
-        assert policy is not None
-        planned = await self._planner.groups(expired.partition, run) if policy.wait_for_groups else None
+    async def _truncate_in_steps(
+        self, run: Run, expired: Expired, planned: Sequence[GroupPosition] | None, _: Groups
+    ) -> int:
         count, first = 0, expired.before - expired.events
-        while first < expired.before:
-            first = min(expired.before, first + TRUNCATED_AT_ONCE)
-            count += await self._truncate(expired.partition, expired.stream, first, planned)
-            await run.pause()
+        try:
+            while first < expired.before:
+                first = min(expired.before, first + TRUNCATED_AT_ONCE)
+                count += await self._truncate(expired.partition, expired.stream, first, planned)
+                await run.pause()
+        except AllsourceError:  # if it keeps failing, the next runs must reach the others
+            self._planner.pass_over(expired, run)
+            raise
         return count
 
     async def _truncate(
@@ -276,8 +278,8 @@ class Scavenging:
         async def truncate(connection: Any) -> int:
             await connection.execute(f"{LAST_POSITION} FOR NO KEY UPDATE", partition)
             if planned is not None:  # a claim or a reset needs the same lock
-                current = await group_positions.positions(connection.fetch, [partition])
-                if may_need_more(stream, planned, current[partition]):
+                current = await group_positions.under_lock(connection.fetch, partition)
+                if may_need_more(stream, planned, current):
                     return 0
             (record,) = await deleting.records(connection, [(partition, stream)])
             count = max(0, before - record.state.first_version)
@@ -347,18 +349,18 @@ class Stream(NamedTuple):
 class Planner:
     """Plans the rounds of one repository."""
 
-    def __init__(self, fetch: Fetch) -> None:
+    def __init__(self, fetch: Fetch, holders: Holders) -> None:
         self.progress: Progress | None = None
-        """The caller of `expired` has handled everything before this. Its partition is always 0."""
-        self._fetch = fetch
-        self._groups: dict[int, list[GroupPosition]] = {}
+        """The caller of `steps` has handled everything before this. Its partition is always 0."""
+        self._fetch, self._holders = fetch, holders
+        self._groups: Positions = {}
         self._sizes: dict[str, dict[str, tuple[DeletionState, int, int]]] = {}
         """By prefix and stream: the state and version at which the stream was measured, and its size."""
 
-    async def expired(self, run: Run, start: Progress | None = None) -> AsyncIterator[Expired]:
+    async def steps(self, run: Run, groups: Positions, start: Progress | None = None) -> Steps:
         """Yield what has expired. A stream comes again if it also exceeds `max_bytes`. Only a thorough run
-        reports the streams of which groups hold back all events."""
-        self._groups, self.progress = {}, start
+        reports the streams of which groups hold back all events. It fills in `groups` on demand."""
+        self._groups, self.progress = groups, start
         self._sizes = {
             sized.prefix: self._sizes.get(sized.prefix, {}) for sized in run.policies if sized.size
         }
@@ -371,7 +373,7 @@ class Planner:
                     for stream in page:
                         if (before := await self._first_to_keep(stream, policy, run)) is not None:
                             yield await self._allowed(stream, before, policy, run)
-                        self.progress = Progress(number, after=stream.name)
+                    yield Signal.COMMIT
                     self.progress = Progress(number, after=last)
             # Sizes are only in memory. If each run measured them again, none might reach the next policy.
             self.progress = Progress(number + 1)
@@ -379,21 +381,24 @@ class Planner:
                 streams = [stream async for _, page in self._pages(policy, run) for stream in page]
                 for stream, before in await self._cuts(streams, policy, run):
                     yield await self._allowed(stream, before, policy, run)
+                yield Signal.COMMIT
 
     def pass_over(self, expired: Expired, run: Run) -> None:
         """Move `progress` past a stream that the caller could not truncate."""
         number = [policy.prefix for policy in run.policies].index(expired.prefix)
         self.progress = max(self.progress or Progress(0), Progress(number, after=expired.stream))
 
-    async def groups(self, partition: int, run: Run) -> list[GroupPosition]:
+    async def _groups_in(self, partition: int, run: Run) -> list[GroupPosition]:
         """The groups on which this round's plan is based. They are read when an event has expired."""
-        self._groups = self._groups or await group_positions.progress(self._fetch, run.pause)
+        if not self._groups:
+            marks = await group_positions.marks_of_groups(self._fetch, range(PARTITION_COUNT))
+            self._groups |= await self._holders.positions(StoredMarks(self._fetch, run.pause, marks))
         return self._groups[partition]
 
     async def _allowed(self, stream: Stream, before: int, policy: RetentionPolicy, run: Run) -> Expired:
         """As much of a truncation as the groups allow."""
         first = stream.state.first_version
-        groups = await self.groups(stream.partition, run) if policy.wait_for_groups else []
+        groups = await self._groups_in(stream.partition, run) if policy.wait_for_groups else []
         slowest, unhandled = slowest_follower(groups, stream.name), before
         if slowest and slowest.position < stream.position:
             unhandled = first

@@ -6,29 +6,24 @@ without a deletion record.
 A link is in the partition of its event. It loses its error in the transaction that removes the event, or
 in its own if it comes later. Scavenging covers failures and retries, which can be in any partition, and the
 deletions that left errors behind, as retention does. It checks each new error, and all after a deletion.
-It also removes the errors of resolved failures (`groups.resolved_errors`).
+It also removes the errors of resolved failures (`upkeep.resolved_errors`).
 """
 
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
+from itertools import batched
 from typing import Any, NamedTuple
 
-from allsource.storage.groups.resolved_errors import ResolvedErrors
+from allsource.storage.engine import Paced
 from allsource.storage.model.deletion.stored_errors import (
-    RESOLVED_EVERY_US,
     error_in,
     is_outdated,
     without_error,
 )
-from allsource.storage.model.entry import Mark
-from allsource.storage.model.events import Event
 from allsource.storage.model.partition import GROUPS, PARTITION_COUNT
 from allsource.storage.model.stream_names.groups import FAILED, PARKED
 from allsource.storage.postgres import deleting
 from allsource.storage.postgres.deleting import HAS_CONTENT, row_at
-from allsource.storage.postgres.lookups import prefix_end
-from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
+from allsource.storage.upkeep.resolved_errors import ResolvedErrors
 
 ERRORS_AT_ONCE = 200
 UNPURGED = "unpurged errors"
@@ -53,14 +48,6 @@ _INTACT = f"""
     ORDER BY number
 """
 """For each place, the stream of its event; NULL if that is deleted or erased."""
-_STREAMS = """
-    SELECT stream_id FROM event_streams WHERE stream_id BETWEEN $1 AND $2 AND stream_id LIKE '%/%/%'
-    ORDER BY stream_id
-"""
-_RECORDS = (
-    f"SELECT {EVENT_COLUMNS} FROM events WHERE stream_id = $1 AND version > $2 ORDER BY version LIMIT $3"
-)
-_MARK = "SELECT name, position, generation FROM marks WHERE partition_id = $1 AND name = $2"
 _NEW_DATA = "($3::bytea[])[array_position($2::bigint[], position)]"
 _REPLACE = f"""
     UPDATE events SET data = {_NEW_DATA},
@@ -81,17 +68,19 @@ class StoredErrors:
     def __init__(self, pool: Any) -> None:
         self._pool = pool
         self._records = 0
-        self._resolved_at = time.monotonic()
+        self._resolved = ResolvedErrors()
         self._checked: dict[tuple[str, int], int] = {}
         """By event type and partition, the last position that was checked against that many records."""
 
-    async def remove(
-        self, records: int, pause: Callable[[], Awaitable[None]], *, is_thorough: bool
-    ) -> None:
+    async def remove(self, engine: Paced, records: int, *, is_thorough: bool) -> None:
         """`records` is the number of deletion records that were stored before this call."""
-        if is_thorough or (records and time.monotonic() >= self._resolved_at + RESOLVED_EVERY_US / 1e6):
-            self._resolved_at = time.monotonic()
-            await self._remove_resolved(pause)
+        if self._resolved.take_turn(records > 0, is_thorough=is_thorough):
+            async for resolved in self._resolved.search(engine):
+                for page in batched(resolved, ERRORS_AT_ONCE, strict=False):
+                    positions = [each.position for each in page]
+                    data = [without_error(each.type, each.data) for each in page]
+                    await self._pool.fetch(_REPLACE_AND_RECORD, page[0].partition, positions, data)
+                    await engine.pause()
         if not records:
             return
         if is_thorough or records != self._records:
@@ -100,40 +89,8 @@ class StoredErrors:
             after = self._checked.get((kind, partition), 0)
             while after < newest:
                 after = await _check_page(self._pool, kind, partition, after) or newest
-                await pause()
+                await engine.pause()
             self._checked[kind, partition] = newest
-
-    async def _remove_resolved(self, pause: Callable[[], Awaitable[None]]) -> None:
-        resolved = ResolvedErrors(partial(self._events_of, pause), self._mark, PARTITION_COUNT)
-        for (stream,) in await self._pool.fetch(_STREAMS, GROUPS, prefix_end(GROUPS)):
-            left = set(versions := await resolved.versions_in(stream))
-            for version in versions:
-                if version in left:
-                    page = [each for each in await self._page(stream, version - 1) if each.version in left]
-                    await self._replace(page)
-                    left.difference_update(each.version for each in page)
-                    await pause()
-
-    async def _replace(self, records: Sequence[Event]) -> None:
-        if records:
-            positions = [each.position for each in records]
-            data = [without_error(each.type, each.data) for each in records]
-            await self._pool.fetch(_REPLACE_AND_RECORD, records[0].partition, positions, data)
-
-    async def _page(self, stream: str, after: int) -> list[Event]:
-        return events_of(await self._pool.fetch(_RECORDS, stream, after, ERRORS_AT_ONCE))
-
-    async def _events_of(self, pause: Callable[[], Awaitable[None]], stream: str) -> AsyncIterator[Event]:
-        after = 0
-        while page := await self._page(stream, after):
-            for event in page:
-                yield event
-            after = page[-1].version
-            await pause()
-
-    async def _mark(self, partition: int, name: str) -> Mark:
-        rows = await self._pool.fetch(_MARK, partition, name)
-        return Mark(*rows[0]) if rows else Mark(name, 0, 0)
 
 
 async def remove_from_links(

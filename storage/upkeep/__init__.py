@@ -1,5 +1,11 @@
 """upkeep: the background work of every store, written once over `storage.engine`.
 
 Modules
-    snapshots  removes the snapshots of removed events
+    holders          who holds expired events back: groups, their parked events, and followers
+    retention        confirms and commits the truncations that a planner has found
+    stored_errors    erases from a log the errors that groups have stored about removed events
+    resolved_errors  finds the stored errors that a group no longer needs
+    snapshots        removes the snapshots of removed events
+    erased_timers    finds the timers that may hold the data of erased events
+    logs             the direct reads of a log that these need
 """

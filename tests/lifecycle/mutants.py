@@ -37,8 +37,8 @@ MUTANTS = {
         "still quotes",
     ),
     "retention-deletes-parked-events": Mutant(
-        "node.retention.service._Parked.follow",
-        lambda *_: iter(()),
+        "storage.upkeep.holders._Parked.follow",
+        AsyncMock(),
         "start_member('mailer', 'logs'); break_handler('mailer', 'log-1'); append('log-1', 2);"
         " set_policy('log-', 'count', False)",
         "the preview shows 2 events, not 0",

@@ -27,7 +27,6 @@ from allsource.storage.model.cleanup.pace import UNPACED, Pace
 from allsource.storage.model.cleanup.retention_cache import RetentionCache
 from allsource.storage.model.cleanup.retention_cursor import Cursor, Extent, NextCursor
 from allsource.storage.model.cleanup.retention_sizes import PlannedLog, PrefixSize, RetentionLog
-from allsource.storage.model.deletion.deletions import Deletion, expiry
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
 from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.entry import Entry, Mark
@@ -114,11 +113,6 @@ class Expired(NamedTuple):
     held_by: str = ""
     is_parked: bool = False
     """Whether they wait because that group has parked the first of them."""
-
-    @property
-    def command(self) -> Deletion | None:
-        """The truncation, or None if a group holds back all the events."""
-        return expiry(self.stream, self.before) if self.events else None
 
     @property
     def effect(self) -> Effect:

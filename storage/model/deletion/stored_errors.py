@@ -4,7 +4,7 @@ A handler's error may quote its event. Groups store errors in two kinds of recor
 *parked* event, which the group has set aside, and a *failure* says why a member stopped or retries. This
 module finds the error in a record, and replaces it with a fixed text.
 
-Nodes remove such errors in the background (`node.retention.stored_errors`). A link is in the same partition
+A store removes such errors in the background (`upkeep.stored_errors`). A link is in the same partition
 as its event, so a read can also hide its error at once (`served_link`).
 
 A handler cannot quote an event that was already erased when it was delivered. The record then has
@@ -37,10 +37,6 @@ _WITHOUT_QUOTATIONS = frozenset(
     ("", CRASHED, HELD_UP, NOT_TRIED, WHOLE_BATCH, LOST, REMOVED, UNHANDLED_ERASURE, _REMOVED_CRASH)
 )
 """The library's own error texts. They quote no event, so they are never removed."""
-
-RESOLVED_EVERY_US = 600_000_000
-"""How often a store with deletions scans all groups' streams, to remove the errors of resolved failures
-too."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 

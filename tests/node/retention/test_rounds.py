@@ -28,7 +28,6 @@ from allsource.storage.model.stream_names.groups import (
     REPLAYED,
     mark_of_group,
     parked_stream,
-    prefix_mark,
     scope_mark,
     scope_of,
 )
@@ -187,23 +186,6 @@ async def test_a_group_holds_retention_back_and_every_node_names_it():
         await until(lambda: not any(one.tasks.retention.holds for one in members))
 
 
-async def test_a_group_with_several_prefixes_holds_back_only_their_streams():
-    followed, other = streams_in(2, 1, prefix="ma")[0], streams_in(2, 1, prefix="mb")[0]
-    async with Cluster(3) as cluster:
-        await append(cluster, "$group/billing", kind=CREATED)
-        marks = [Mark(mark_of_group("billing"), 0, 1), Mark(scope_mark("billing"), scope_of(""), 1)]
-        marks += [Mark(prefix_mark("billing", n), scope_of(each), 1) for n, each in enumerate(["a", "ma"])]
-        await ask(cluster, AppendRequest((), marks=tuple(marks), partition=2))
-        for stream in (followed, other):
-            await append(cluster, stream, 10)
-        await set_policy(cluster, max_count=1)
-        await begin_at(cluster, [other], 10)
-        await apply_now(cluster)
-        assert await first_versions(cluster, [followed]) == {1}
-        await move_group(cluster, 0, 2, "mb")  # a later claim with one prefix
-        await begin_at(cluster, [followed], 10)
-
-
 async def move_group(cluster, position, generation, prefix="m"):
     """Store the position of the group `billing` in partition 2."""
     marks = [Mark(mark_of_group("billing"), position, generation)]
@@ -249,32 +231,6 @@ async def test_parked_events_and_those_after_them_stay_until_they_are_replayed()
         await settles_at(10, held=0)
 
 
-@pytest.mark.parametrize("change", ["reset", "wider prefix", "new group", "wider filter"])
-@pytest.mark.no_background_work
-async def test_a_group_that_changes_after_the_plan_loses_nothing(monkeypatch, change):
-    truncate = service.Retention._truncate
-
-    async def after_the_change(self, *arguments):
-        if change in ("new group", "wider filter"):
-            await append(cluster, "$group/billing", kind=CREATED)
-        else:
-            await move_group(cluster, 0, 2)
-        return await truncate(self, *arguments)
-
-    async with Cluster(1) as cluster:
-        await append(cluster, STREAMS[2], 10)
-        if change == "wider filter":
-            defined = NewEvent.json(CREATED, {"filter": {"prefix": "other"}})
-            await ask(cluster, AppendRequest((append_part("$group/billing", [defined], "any"),)))
-        elif change != "new group":
-            await append(cluster, "$group/billing", kind=CREATED)
-            await move_group(cluster, *((1000, 1) if change == "reset" else (0, 1, "other")))
-        await set_policy(cluster, max_count=1)
-        monkeypatch.setattr(service.Retention, "_truncate", after_the_change)
-        await apply_now(cluster)
-        assert await first_versions(cluster, [STREAMS[2]]) == {1}
-
-
 async def test_a_preview_leaves_out_a_replica_that_lags(monkeypatch):
     monkeypatch.setattr(service, "CATCH_UP_US", 200_000)
     async with Cluster(3) as cluster:
@@ -288,21 +244,3 @@ async def test_a_preview_leaves_out_a_replica_that_lags(monkeypatch):
             assert 2 not in await node.tasks.retention.preview(policies, ("m",))
         monkeypatch.setattr(service, "CATCH_UP_US", 60_000_000)
         assert (await node.tasks.retention.preview(policies, ("m",)))[2] == [Effect("m", 1, 9)]
-
-
-@pytest.mark.no_background_work
-async def test_a_policy_applies_although_another_changes_before_every_batch(monkeypatch):
-    truncate, kept, changes = service.Retention._truncate, RetentionPolicy("m", max_count=1), []
-
-    async def after_a_change(self, *arguments):
-        changes.append(RetentionPolicy("other", max_count=len(changes) + 1))
-        assert len(changes) == 1
-        await ask(cluster, policy_request((changes[-1], kept), new_event_id(), len(changes)))
-        return await truncate(self, *arguments)
-
-    async with Cluster(1) as cluster:
-        await append(cluster, STREAMS[2], 10)
-        await set_policy(cluster, max_count=1)
-        monkeypatch.setattr(service.Retention, "_truncate", after_a_change)
-        await apply_now(cluster)
-        assert await first_versions(cluster, [STREAMS[2]]) == {10}

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from allsource.cluster.protocol.requests import ReadStream
-from allsource.node.retention import rounds, stored_errors
+from allsource.node.retention import rounds
 from allsource.storage.model.appends.append import (
     AppendRequest,
     append_part,
@@ -190,7 +190,7 @@ async def test_the_error_of_an_event_that_a_recovery_has_lost_goes_too():
 
 async def test_a_store_with_deletions_removes_resolved_errors_in_the_background(monkeypatch):
     monkeypatch.setattr(rounds, "PAUSE_US", 20_000)
-    monkeypatch.setattr(stored_errors, "RESOLVED_EVERY_US", 20_000)
+    monkeypatch.setattr("allsource.storage.upkeep.resolved_errors.EVERY_S", 0.02)
     async with Cluster(3) as cluster, asyncio.timeout(DEADLINE_S):
         await append(cluster, STREAM, "T", 1, 2)
         await store_errors(cluster)

@@ -12,6 +12,7 @@ import pytest
 from allsource import InMemoryEventStreamRepository, open_repository
 from allsource.repository import BlockingRepository
 from allsource.storage.embedded import scavenging
+from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.chunks import ZSTD
 from allsource.storage.model.cleanup import scavenge
 from allsource.storage.model.deletion.retention import RetentionPolicy
@@ -19,6 +20,7 @@ from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.index_rows import label_digest
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names import groups
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.deletion_contract import DeletionContract
 from tests.storage.following_contract import numbers, payloads
@@ -115,6 +117,27 @@ async def test_an_open_store_expires_and_scavenges_by_itself(tmp_path, monkeypat
         await until(lambda: not events._engine._storage.entries_at(partition, [2])[0].parts[0].chunks)
         assert payloads(await events.read_stream("log-1")) == [31]
     await until(lambda: asyncio.all_tasks() == tasks)
+
+
+@pytest.mark.parametrize("is_requested", [True, False], ids=["on request", "in the background"])
+async def test_no_file_holds_a_groups_error_about_an_erased_event(tmp_path, monkeypatch, is_requested):
+    monkeypatch.setattr(scavenging, "PURGE_INTERVAL_S", 0)
+    partition, quoted = partition_of("m"), "Zq7xKw9Rv2"
+    about = {"stream": "m", "partition": partition, "position": 1, "version": 1, "error": quoted}
+    streams = {
+        groups.PARKED: groups.parked_stream("g", partition, 32),
+        groups.FAILED: groups.failures_stream("g"),
+    }
+    async with open_repository(f"rocksdb://{tmp_path}?durability=os") as events:
+        await events.append("m", numbers(1, 1))
+        for kind, stream in streams.items():
+            await events._engine.submit(
+                AppendRequest((append_part(stream, NewEvent.json(kind, about), "any"),))
+            )
+        assert files_with(tmp_path, quoted.encode())
+        await events.erase("m")
+        await (events.scavenge() if is_requested else events._engine._scavenger.run_if_due())
+        assert files_with(tmp_path, quoted.encode()) == []
 
 
 async def test_a_checkpoint_keeps_its_events_until_its_policies_are_resumed(tmp_path):
@@ -251,7 +274,7 @@ async def test_interrupted_retention_continues_after_the_store_is_reopened(tmp_p
         await events.set_retention([{"prefix": "order-", **limit}, {"prefix": "sensor-", "max_count": 1}])
 
     async def pause(_):
-        if next(steps) == 20:  # each policy takes more steps than there are partitions
+        if next(steps) == 32 + 20:  # the search for followers, and each policy, take a step a partition
             raise InterruptedError
 
     monkeypatch.setattr(scavenging, "SAVE_EVERY_S", 0)

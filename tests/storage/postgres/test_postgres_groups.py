@@ -16,7 +16,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names import groups
-from allsource.storage.postgres import group_positions, leases, stored_errors
+from allsource.storage.postgres import leases, stored_errors
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.target import parse_target
 from tests.storage.postgres_proxies import pgbouncer
@@ -36,7 +36,6 @@ KEEP_ONE = [RetentionPolicy("order-", max_count=1)]
 @pytest.fixture
 async def store(own_url, monkeypatch):
     """A store without background work, in which `STREAM` has the versions and positions 1 to 9."""
-    monkeypatch.setattr(group_positions, "LINKS_AT_ONCE", 2)
     monkeypatch.setattr(stored_errors, "ERRORS_AT_ONCE", 2)
     async with StoreRepository(own_url, maintains=False) as store:
         await store.append(STREAM, [NewEvent.json("T", n) for n in range(9)])
@@ -77,22 +76,6 @@ async def run(store):
     return (await store.stream_info(STREAM)).first_version
 
 
-async def test_retention_waits_for_positions_and_parked_events(store):
-    await write(store, OWN, NewEvent.json(groups.CREATED))
-    await store.set_retention(KEEP_ONE)
-    assert await run(store) == 1
-    await move(store, 2)
-    assert await run(store) == 3
-    for version in (4, 6):
-        await write(store, LINKS, error_about(version))
-    await move(store, 9)
-    assert await run(store) == 4
-    await write(store, LINKS, NewEvent.json(groups.REPLAYED, {"position": 4}))
-    assert await run(store) == 6
-    await write(store, OWN, NewEvent.json(groups.DELETED))
-    assert await run(store) == 9
-
-
 async def test_retention_waits_only_for_followers_and_only_if_the_policy_says_so(store):
     await write(store, OWN, NewEvent.json(groups.CREATED))
     await write(store, LINKS, error_about(1))
@@ -106,27 +89,18 @@ async def test_retention_waits_only_for_followers_and_only_if_the_policy_says_so
     assert await run(store) == 10
 
 
-async def test_a_group_without_a_claim_holds_only_the_streams_of_its_filter(store):
-    await write(store, OWN, NewEvent.json(groups.CREATED, {"filter": {"prefix": "order-"}}))
-    await store.set_retention([RetentionPolicy("order-", max_count=7)])
-    assert await run(store) == 1
-    await write(store, OWN, NewEvent.json(groups.CREATED, {"filter": {"prefix": "invoice-"}}))
-    assert await run(store) == 3
-
-
 @pytest.mark.parametrize("change", ["created", "reset"])
-async def test_retention_waits_for_a_group_that_changes_after_the_plan(store, monkeypatch, change):
-    progress = group_positions.progress
+async def test_the_groups_are_checked_again_under_the_partitions_lock(store, monkeypatch, change):
+    transact = store._scavenging._transact
     if change == "reset":
         await write(store, OWN, NewEvent.json(groups.CREATED))
         await move(store, 9)
 
-    async def overtaken(*arguments):
-        planned = await progress(*arguments)
+    async def overtaken(work):
         await (move(store, 0, 2) if change == "reset" else write(store, OWN, NewEvent.json(groups.CREATED)))
-        return planned
+        return await transact(work)
 
-    monkeypatch.setattr(group_positions, "progress", overtaken)
+    monkeypatch.setattr(store._scavenging, "_transact", overtaken)
     await store.set_retention(KEEP_ONE)
     assert await run(store) == 1
 
@@ -154,16 +128,6 @@ async def test_a_removal_takes_the_errors_stored_before_and_after_it(store):
     await check([REMOVED] * 6)
     late = error_about(1)
     assert [(await write(store, LINKS, late)).duplicate for _ in range(2)] == [False, True]
-
-
-async def test_an_error_about_an_erased_event_stays_until_the_next_removal(store):
-    await store.erase(STREAM, [1])
-    for stream in WITH_ERRORS:
-        await write(store, stream, error_about(1, stream, metadata={"erased_as_of": 10}))
-    for expected in ("Ada", REMOVED):
-        await run(store)
-        assert [await errors_in(store, stream) for stream in WITH_ERRORS] == [[expected]] * 3
-        await store.erase(STREAM, [1])
 
 
 async def test_an_error_that_is_removed_after_a_purge_gets_another(store, monkeypatch):

@@ -318,7 +318,6 @@ async def test_a_repository_with_deletions(
         "retention: handled": fetch(scavenging._LAST_HANDLED, LONG, ROWS // 2),
         "retention: groups": fetch(group_positions._GROUPS, "$group/", "$group0"),
         "retention: marks": fetch(group_positions._MARKS, [PARTITION], "group/", "group0"),
-        "retention: links": fetch(group_positions._LINKS, LONG, ROWS // 2, "z", 3),
         "retention: sizes": fetch(scavenging._SIZES, [LONG], [ROWS // 2], [ROWS // 2 + 3]),
         "retention: oldest": fetch(scavenging._OLDEST, LONG, ROWS // 2, ROWS, 3),
     }

@@ -9,6 +9,7 @@ from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.cleanup import retention_cache, retention_cursor, retention_plan
 from allsource.storage.model.cleanup.retention_plan import GroupPosition, RetentionPlanner
 from allsource.storage.model.cleanup.retention_sizes import PrefixSize
+from allsource.storage.model.deletion.deletions import expiry
 from allsource.storage.model.deletion.retention import RetentionPolicy, policy_for
 from allsource.storage.model.errors import DiskFull
 from allsource.storage.model.recovery.forced import RESTORED
@@ -103,8 +104,8 @@ def test_rounds_plan_what_a_walk_over_all_streams_does(monkeypatch, limits, pend
                 patch.setattr(storage, "get_meta", lambda key: None)
                 assert cached == size_of(storage, planner.policies, outer, bound)
         for expired in found:
-            if expired.command and random.random() < 0.8:  # the others fail
-                writer.remove(expired.command)
+            if expired.events and random.random() < 0.8:  # the others fail
+                writer.remove(expiry(expired.stream, expired.before))
     assert planned
 
 

@@ -7,7 +7,7 @@ import pytest
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.cleanup.retention_plan import PAUSE_MIN_US, GroupPosition, RetentionPlanner
 from allsource.storage.model.cleanup.retention_sizes import PrefixSize
-from allsource.storage.model.deletion.deletions import deletion, erasure, truncation
+from allsource.storage.model.deletion.deletions import deletion, erasure, expiry, truncation
 from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.stream_names.groups import scope_of
@@ -39,8 +39,8 @@ def plan(writer, planner, now_us=None, bound=None, groups=(), exact=False):
 def apply(writer, planner, **options):
     found = plan(writer, planner, **options)
     for one in found:
-        if one.command:
-            writer.remove(one.command)
+        if one.events:
+            writer.remove(expiry(one.stream, one.before))
     return found
 
 
@@ -115,7 +115,7 @@ def test_the_slowest_group_that_follows_a_stream_holds_it_back(writer):
     (found,) = apply(writer, planner, groups=groups)
     assert (found.before, found.events, found.held, found.held_by) == (3, 2, 6, "slow")
     (found,) = plan(writer, planner, groups=groups)
-    assert (found.command, found.held) == (None, 6)
+    assert (found.events, found.held) == (0, 6)
     (found,) = plan(writer, planner_of(writer, max_count=2, wait_for_groups=False), groups=groups)
     assert (found.before, found.held_by) == (9, "")
 
