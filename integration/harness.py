@@ -150,12 +150,12 @@ async def end(cluster: ClusterProcess, node_id: str) -> int:
 
 @asynccontextmanager
 async def written_to(
-    cluster: ClusterProcess, seed: int = 1, pause_s: float = 0.16, secret: str = ""
+    cluster: ClusterProcess, seed: int = 1, pause_s: float = 0.4, secret: str = ""
 ) -> AsyncIterator[Writers]:
     """Run the drill's writers on every partition. No append reaches its deadline, so an unknown outcome
     means a lost connection. `secret` is a user's access token; the default is the client secret.
 
-    Each partition has four writers, so the default pause makes 200 appends a second on 8 partitions. That
+    Each partition has four writers, so the default pause makes 80 appends a second on 8 partitions. That
     leaves CPU time for the commands and restarts that a test waits for."""
     client = Client(
         cluster.addresses,

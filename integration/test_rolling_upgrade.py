@@ -35,6 +35,9 @@ pytestmark = pytest.mark.tooling
 
 LOAD = PROGRAMS / "load.py"
 REMOVED = [f"removed-{number}" for number in range(12)]
+PAUSE_S = 1.0
+"""Of each writer. The release's nodes are pure Python. If the writers saturate them, each step of a test
+waits in their queues, and a restarted node takes long to catch up."""
 
 
 @pytest.fixture
@@ -74,12 +77,15 @@ async def old_application(
 
 async def append_and_remove(cluster: ClusterProcess) -> None:
     """Add three labelled events to each of `REMOVED`. Keep the last two, and erase the first of those."""
+
+    async def change(stream: str) -> None:
+        done = await client.append(stream, [NewEvent.json("T", n) for n in range(3)], labels=["a:1"])
+        last = done.streams[0].last_version
+        await client.truncate(stream, last - 1)
+        await client.erase(stream, versions=[last - 1])
+
     async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
-        for stream in REMOVED:
-            done = await client.append(stream, [NewEvent.json("T", n) for n in range(3)], labels=["a:1"])
-            last = done.streams[0].last_version
-            await client.truncate(stream, last - 1)
-            await client.erase(stream, versions=[last - 1])
+        await asyncio.gather(*map(change, REMOVED))
 
 
 async def what_remains(cluster: ClusterProcess) -> set[tuple[object, ...]]:
@@ -100,7 +106,10 @@ async def test_a_cluster_with_deletions_is_upgraded_and_rolled_back_node_by_node
     release.put_into(cluster)
     await cluster.start_all()
     await append_and_remove(cluster)
-    async with written_to(cluster) as writers, old_application(release, cluster) as progress:
+    async with (
+        written_to(cluster, pause_s=PAUSE_S) as writers,
+        old_application(release, cluster) as progress,
+    ):
 
         async def start(node_id: str) -> None:
             cluster.start(node_id)

@@ -16,6 +16,7 @@ from allsource.client import Client, NewEvent
 
 STREAMS = [f"old-{{{number}}}" for number in range(8)]
 PATIENCE_S = 90
+PAUSE_S = 0.4
 
 
 async def until(condition, tasks):
@@ -36,7 +37,7 @@ async def write(client, stream, acknowledged, stopping):
             stream, backward=True, limit=1, consistency="local", token=done.token
         )
         assert [one.id for one in page.events] == [event.id]
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(PAUSE_S)
 
 
 async def follow(client, seen):
@@ -48,7 +49,7 @@ async def follow(client, seen):
             async for event in events:
                 seen[event.stream].append(event.id.hex())
                 cursor = events.cursor
-                if (taken := taken + 1) == 50:
+                if (taken := taken + 1) == 20:
                     break
 
 
