@@ -14,8 +14,8 @@ from uuid import uuid4
 
 import pytest
 
-from allsource.testing.node import MemoryNode
 from tests.storage.postgres_server import PostgresServer
+from tests.support.server_fixtures import memory_node, own_postgres
 
 DEADLINE_S = 120
 
@@ -34,16 +34,10 @@ def append(events, stream="s"):
 PATCH = "from gevent import monkey; monkey.patch_all()\n"
 
 
-@pytest.fixture
-def node():
-    with MemoryNode(partitions=2) as node:
-        yield node
+node = memory_node(partitions=2)
 
 
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as server:
-        yield server
+server = own_postgres()
 
 
 @pytest.fixture(params=["client", "rocksdb", pytest.param("database", marks=pytest.mark.postgres)])

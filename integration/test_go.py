@@ -13,6 +13,7 @@ import pytest
 from allsource.testing.node import MemoryNode
 from integration.harness import needs_curl
 from tests.examples import fenced, page, replaced
+from tests.support.server_fixtures import memory_node
 from tests.support.toolchains import go, run
 
 pytestmark = [pytest.mark.tooling, needs_curl]
@@ -24,10 +25,7 @@ FAST_BUILD = {"GOFLAGS": (FILES / "goflags").read_text().strip(), "GOGC": "400"}
 `-trimpath` lets tests in different directories share the build cache, which `.ci/run` fills."""
 
 
-@pytest.fixture
-def node() -> Iterator[MemoryNode]:
-    with MemoryNode() as node:
-        yield node
+node = memory_node()
 
 
 def here(text: str, node: MemoryNode) -> str:

@@ -3,7 +3,6 @@
 import os
 import re
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from allsource.testing.node import MemoryNode
 from integration.harness import needs_curl
 from tests.examples import fenced, page, replaced
+from tests.support.server_fixtures import memory_node
 from tests.support.toolchains import run
 
 pytestmark = [
@@ -28,10 +28,7 @@ QUICK_START = {"JAVA_TOOL_OPTIONS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}
 LARGE = 2**53 + 1
 
 
-@pytest.fixture
-def node() -> Iterator[MemoryNode]:
-    with MemoryNode() as node:
-        yield node
+node = memory_node()
 
 
 def here(text: str, node: MemoryNode) -> str:

@@ -17,10 +17,13 @@ from tests.storage.postgres_fixtures import (
     postgres_server,
     postgres_url,
 )
+from tests.support.server_fixtures import client, http, server
 
 __all__ = [
     "_leaves_no_process",
     "_session_leaves_no_process",
+    "client",
+    "http",
     "impostors",
     "names",
     "own_url",
@@ -28,6 +31,7 @@ __all__ = [
     "postgres_schemas",
     "postgres_server",
     "postgres_url",
+    "server",
 ]
 
 

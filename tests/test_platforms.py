@@ -15,7 +15,7 @@ from packaging.requirements import Requirement
 from allsource.cli.control.cluster import write_config
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.platform import require_rocksdb
-from allsource.testing.node import MemoryNode
+from tests.support.server_fixtures import memory_node
 
 pytestmark = pytest.mark.process
 
@@ -119,10 +119,7 @@ def run(tmp_path):
     return run
 
 
-@pytest.fixture(scope="module")
-def node():
-    with MemoryNode(partitions=2) as node:
-        yield node
+node = memory_node(scope="module", partitions=2)
 
 
 LIBRARY = """

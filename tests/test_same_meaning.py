@@ -9,7 +9,6 @@ from urllib.parse import quote
 
 import aiohttp
 import pytest
-import structlog
 
 from allsource import EventStreamRepository, open_repository
 from allsource.client import Client, NewEvent
@@ -36,29 +35,25 @@ class Apis(NamedTuple):
 
 @pytest.fixture
 async def apis(tmp_path: Path) -> AsyncIterator[Apis]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = Nodes(settings_in(tmp_path, 1))
-    await nodes.start()
-    await nodes.ready()
-    port = nodes.settings.nodes[0].http_port
-    async with (
-        aiohttp.ClientSession() as session,
-        nodes.client() as client,
-        open_repository("memory://") as repository,
-    ):
+    async with Nodes(settings_in(tmp_path, 1)) as nodes:
+        port = nodes.settings.nodes[0].http_port
+        async with (
+            aiohttp.ClientSession() as session,
+            nodes.client() as client,
+            open_repository("memory://") as repository,
+        ):
 
-        async def http(path: str, body: Any = None) -> tuple[int, Any]:
-            url = f"http://127.0.0.1:{port}{path}"
-            ask = session.get(url) if body is None else session.post(url, json=body)
-            async with ask as answer:
-                return answer.status, json.loads(await answer.read())
+            async def http(path: str, body: Any = None) -> tuple[int, Any]:
+                url = f"http://127.0.0.1:{port}{path}"
+                ask = session.get(url) if body is None else session.post(url, json=body)
+                async with ask as answer:
+                    return answer.status, json.loads(await answer.read())
 
-        events = [NewEvent.json("T", n) for n in (1, 2, 3)]
-        result = await client.append(STREAM, events)
-        await repository.append_to_stream(STREAM, events)
-        count = nodes.settings.partitions
-        yield Apis(http, client, repository, partition_of(STREAM, count), result.token)
-    await nodes.stop()
+            events = [NewEvent.json("T", n) for n in (1, 2, 3)]
+            result = await client.append(STREAM, events)
+            await repository.append_to_stream(STREAM, events)
+            count = nodes.settings.partitions
+            yield Apis(http, client, repository, partition_of(STREAM, count), result.token)
 
 
 async def outcome(call: Awaitable[Any]) -> Any:

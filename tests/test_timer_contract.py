@@ -1,7 +1,7 @@
 """One test for each numbered sentence of "Timers in handlers" in docs/guarantees.md."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any
@@ -24,26 +24,17 @@ from allsource import (
     WrongExpectedVersion,
     open_repository,
 )
-from allsource.testing.node import MemoryNode
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, stored, timer
 from tests.support.consumers import Running
 from tests.support.http_workers import HttpWorker, call
+from tests.support.server_fixtures import memory_node
 from tests.waiting import DEADLINE_S
 
 HOUR = timedelta(hours=1)
 Handle = Callable[[Event], Awaitable[object]]
 
 
-@pytest.fixture
-def node() -> Iterator[MemoryNode]:
-    with MemoryNode(partitions=1) as node:
-        yield node
-
-
-@pytest.fixture
-async def client(node: MemoryNode) -> AsyncIterator[Client]:
-    async with node.client(timeout_s=DEADLINE_S) as client:
-        yield client
+node = memory_node(partitions=1)
 
 
 def derived(handled: Event, type_: str, purpose: str = "due") -> NewEvent:

@@ -15,16 +15,14 @@ from allsource import (
     open_repository,
 )
 from tests.examples import fenced, page
+from tests.support.server_fixtures import node_or_database
 
 COLUMNS = (
     "streams versions partitions positions timestamps_us ids types data metadata encodings tag_numbers"
 )
 
 
-@pytest.fixture
-def node(new_store):
-    with new_store() as node:
-        yield node
+node = node_or_database()
 
 
 def numbers(count):

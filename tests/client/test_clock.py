@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
@@ -60,12 +60,6 @@ def cause(node: MemoryNode, clock: Clock) -> AppendResult:
         result = other.append(CAUSE, NewEvent.json("Cause", 1), labels=["cause"])
     clock.now_us -= 2_000_000
     return result
-
-
-@pytest.fixture
-async def http(node: MemoryNode) -> AsyncIterator[aiohttp.ClientSession]:
-    async with aiohttp.ClientSession(node.http) as session:
-        yield session
 
 
 async def drain(items: Any) -> None:

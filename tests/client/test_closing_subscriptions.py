@@ -7,7 +7,7 @@ from queue import SimpleQueue
 import pytest
 
 from allsource import AllsourceError, BlockingRepository, Client, NewEvent, Unavailable, open_repository
-from allsource.testing.node import MemoryNode
+from tests.support.server_fixtures import memory_node
 
 pytestmark = pytest.mark.long
 
@@ -17,10 +17,7 @@ sources = pytest.mark.parametrize("kind", ["client", "memory", "cluster reposito
 iterations = pytest.mark.parametrize("in_batches", [False, True])
 
 
-@pytest.fixture
-def node():
-    with MemoryNode(partitions=2) as node:
-        yield node
+node = memory_node(partitions=2)
 
 
 def address(kind, node):

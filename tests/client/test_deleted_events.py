@@ -14,14 +14,12 @@ from allsource.storage.model.reads.subscriptions import EventSource, Selection, 
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.nodes import until_caught_up
+from tests.support.server_fixtures import node_or_database
 
 SELECTIONS = [{"stream": "a{t}"}, {"tag": "t"}, {"prefix": "a"}, {"partition": 0}, {}, {"types": ["E"]}]
 
 
-@pytest.fixture
-def node(new_store):
-    with new_store(partitions=1) as node:
-        yield node
+node = node_or_database(partitions=1)
 
 
 @pytest.fixture

@@ -17,17 +17,14 @@ from allsource.client import (
     Unavailable,
 )
 from allsource.common.blocking.lazy_thread import Attempt, LazyThread
-from allsource.testing.node import MemoryNode
+from tests.support.server_fixtures import memory_node
 from tests.support.stores import new_store
 from tests.waiting import DEADLINE_S
 
 __all__ = ["new_store"]
 
 
-@pytest.fixture
-def node():
-    with MemoryNode(partitions=1) as node:
-        yield node
+node = memory_node(partitions=1)
 
 
 def append(client):

@@ -4,7 +4,6 @@ import asyncio
 
 import aiohttp
 import pytest
-import structlog
 
 from allsource import NewEvent
 from allsource.node.replica.driver import Driver
@@ -34,23 +33,19 @@ def lagging(monkeypatch):
 @pytest.fixture
 async def nodes(tmp_path, lagging):
     """Three nodes that have all stored the first event of the stream."""
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = Nodes(settings_in(tmp_path, 3))
-    await nodes.start()
-    await nodes.ready()
-    await nodes.shows(
-        "n1", lambda view: all(one["owner"] == one["wanted"][0] for one in view["partitions"])
-    )
-    async with nodes.client() as client:
-        token = (await client.append(STREAM, NewEvent.json("Born", "personal"))).token
-    for node_id in nodes.running:
-        status, _ = await nodes.http(
-            node_id, f"/v1/streams/{STREAM}/events?consistency=local&token={token}"
+    async with Nodes(settings_in(tmp_path, 3)) as nodes:
+        await nodes.shows(
+            "n1", lambda view: all(one["owner"] == one["wanted"][0] for one in view["partitions"])
         )
-        assert status == 200
-    yield nodes
-    lagging.clear()
-    await nodes.stop()
+        async with nodes.client() as client:
+            token = (await client.append(STREAM, NewEvent.json("Born", "personal"))).token
+        for node_id in nodes.running:
+            status, _ = await nodes.http(
+                node_id, f"/v1/streams/{STREAM}/events?consistency=local&token={token}"
+            )
+            assert status == 200
+        yield nodes
+        lagging.clear()
 
 
 def selections(nodes):

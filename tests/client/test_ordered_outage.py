@@ -20,10 +20,9 @@ async def test_readers_wait_for_a_stopped_node_and_then_continue(
     tmp_path: Path, monkeypatch, caplog
 ) -> None:
     monkeypatch.setattr("allsource.storage.ordered_reader.LATE_S", 0.05)
-    nodes = Nodes(settings_in(tmp_path, 3, partitions=3, replication_factor=1, durability="os"))
-    await nodes.start()
-    try:
-        await nodes.ready()
+    async with Nodes(
+        settings_in(tmp_path, 3, partitions=3, replication_factor=1, durability="os")
+    ) as nodes:
         url = f"http://127.0.0.1:{nodes.settings.node('n1').http_port}"
         async with nodes.client() as client, aiohttp.ClientSession(url) as http:
             streams = {partition_of(f"s{number}", 3): f"s{number}" for number in range(30)}
@@ -55,8 +54,6 @@ async def test_readers_wait_for_a_stopped_node_and_then_continue(
                 while (message := await follower.next()).data != {"partitions": []}:
                     assert message.kind in ("", "waiting")
                 assert await follower.events(2) == [1, 2]
-    finally:
-        await nodes.stop()
 
 
 def test_what_cannot_be_ordered_is_rejected() -> None:

@@ -9,8 +9,8 @@ import pytest
 import trustme
 
 from allsource import BlockingClient, NewEvent, tls_context
-from allsource.testing.node import MemoryNode
 from allsource.typed import BlockingAggregate, BlockingTyped, EventTypes
+from tests.support.server_fixtures import memory_node
 
 types = EventTypes()
 
@@ -25,10 +25,7 @@ def add(total, event):
     return total + event.amount
 
 
-@pytest.fixture(scope="module")
-def node():
-    with MemoryNode() as node:
-        yield node
+node = memory_node(scope="module")
 
 
 def sent(value):

@@ -8,7 +8,6 @@ from typing import Any
 
 import msgpack
 import pytest
-import structlog
 
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused, NewEvent, WrongExpectedTag
 from allsource.cluster.protocol.codec import Op
@@ -40,14 +39,10 @@ async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     """Nodes that are never suspected, even on a busy machine: a failover would justify a second request."""
     monkeypatch.setattr("allsource.client.monitor.SILENT_S", 60.0)
     monkeypatch.setattr("allsource.client.monitor.DEAD_S", 60.0)
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = Nodes(settings_in(tmp_path, 3, suspicion_timeout_ms=30_000))
-    await nodes.start()
-    await nodes.ready()
-    for node_id in nodes.running:  # and no leadership transfer is still to come
-        await nodes.shows(node_id, is_as_placed)
-    yield nodes
-    await nodes.stop()
+    async with Nodes(settings_in(tmp_path, 3, suspicion_timeout_ms=30_000)) as nodes:
+        for node_id in nodes.running:  # and no leadership transfer is still to come
+            await nodes.shows(node_id, is_as_placed)
+        yield nodes
 
 
 def is_as_placed(view: dict[str, Any]) -> bool:

@@ -30,7 +30,7 @@ from allsource.worker.metrics import WorkerMetrics
 from allsource.worker.targets import Job
 from tests.node.users import grant, listed, token_of, write_users
 from tests.seeds import draw_seed
-from tests.support.nodes import Nodes, _quiet, settings_in  # noqa: F401
+from tests.support.nodes import Nodes, settings_in
 from tests.support.stores import new_store, on_a_node  # noqa: F401
 from tests.support.worker_metrics import SCHEDULE_GAUGES
 

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import structlog
 
 from allsource.client import Client, Event, NewEvent
 from allsource.client import feed as following
@@ -21,12 +20,8 @@ PATIENCE_S = 60.0
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = Nodes(settings_in(tmp_path, 3))
-    await nodes.start()
-    await nodes.ready()
-    yield nodes
-    await nodes.stop()
+    async with Nodes(settings_in(tmp_path, 3)) as nodes:
+        yield nodes
 
 
 @pytest.fixture

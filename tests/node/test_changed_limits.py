@@ -17,7 +17,7 @@ from allsource.node.replica.timers import Timers
 from allsource.node.requests.write.oversized import HIGHEST_LIMITS
 from allsource.storage.model.errors import EventIdConflict, TooLarge
 from allsource.storage.model.events import BINARY, NewEvent
-from tests.support.nodes import DEADLINE_S, Nodes, _quiet, settings_in  # noqa: F401
+from tests.support.nodes import DEADLINE_S, Nodes, settings_in
 
 KIB, MIB = 1 << 10, 1 << 20
 LOWEST = Limits(

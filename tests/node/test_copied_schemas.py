@@ -13,19 +13,13 @@ from allsource.config.schema import StorageSettings
 from allsource.storage.model.errors import DirectoryInUse
 from allsource.storage.postgres.storage import PostgresStorage
 from allsource.storage.postgres.target import parse_target
-from tests.storage.postgres_server import DEADLINE_S, PostgresServer
+from tests.storage.postgres_server import DEADLINE_S
 from tests.support.cursors import check_cursors, cursors, write
 from tests.support.nodes import Nodes, settings_in
 
 pytestmark = pytest.mark.postgres
 
 TIMEOUT = Timer("timeout", timedelta(hours=1), NewEvent.json("TimedOut"))
-
-
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as started:
-        yield started
 
 
 @pytest.fixture

@@ -33,14 +33,8 @@ def opened(request, tmp_path):
 
     @asynccontextmanager
     async def cluster():
-        nodes = Nodes(settings)
-        await nodes.start()
-        try:
-            await nodes.ready()
-            async with nodes.client() as client:
-                yield client
-        finally:
-            await nodes.stop()
+        async with Nodes(settings) as nodes, nodes.client() as client:
+            yield client
 
     return cluster
 
@@ -200,9 +194,7 @@ async def test_a_moved_node_that_has_followed_its_peers_suspends_nothing_later(t
     async def is_no_copy():
         return not nodes.running["n3"].parts.storage.get_meta(SUSPENDING_HISTORY)
 
-    try:
-        await nodes.start()
-        await nodes.ready()
+    async with nodes:
         async with nodes.client("n1", "n2") as client:
             await client.append("order-1", NewEvent.json("Placed"), timers=timeout(1))
             await nodes.stop("n3")
@@ -217,8 +209,6 @@ async def test_a_moved_node_that_has_followed_its_peers_suspends_nothing_later(t
         async with nodes.client("n2", "n3") as client:
             assert await fires(client, "order-2")
             assert not await client.is_retention_suspended()
-    finally:
-        await nodes.stop()
 
 
 async def test_a_repository_starts_a_history_only_in_a_copy_and_keeps_its_policies(tmp_path):

@@ -3,7 +3,6 @@
 import asyncio
 
 import pytest
-import structlog
 
 from allsource.cli import cut as search
 from allsource.cli.admin import AdminError
@@ -24,12 +23,6 @@ from tests.support.trading import (
     trading,
 )
 from tests.waiting import until
-
-
-@pytest.fixture(autouse=True)
-def _quiet():
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-
 
 # -- the hold
 

@@ -45,11 +45,8 @@ __all__ = ["_quiet"]
 
 @pytest.fixture
 async def three(tmp_path: Path) -> AsyncIterator[Nodes]:
-    nodes = Nodes(settings_in(tmp_path, 3))
-    await nodes.start()
-    await nodes.ready()
-    yield nodes
-    await nodes.stop()
+    async with Nodes(settings_in(tmp_path, 3)) as nodes:
+        yield nodes
 
 
 async def test_three_nodes_serve_both_apis(three: Nodes) -> None:

@@ -42,9 +42,7 @@ async def test_an_event_of_eighty_mib_reaches_all_nodes_and_is_read_at_each(tmp_
     settings = settings_in(tmp_path, 3, suspicion_timeout_ms=5000)
     nodes = Nodes(replace(settings, limits=LIMITS, storage=StorageSettings(backend="memory")))
     data = os.urandom(80 * MIB - 100)
-    await nodes.start()
-    try:
-        await nodes.ready()
+    async with nodes:
         before = [links(node) for node in nodes.running.values()]
         async with nodes.client() as client:
             await client.append("s", [NewEvent("T", data, encoding=BINARY)], timeout_s=60)
@@ -56,5 +54,3 @@ async def test_an_event_of_eighty_mib_reaches_all_nodes_and_is_read_at_each(tmp_
             ):
                 assert data in await answer.read()
         assert [links(node) for node in nodes.running.values()] == before
-    finally:
-        await nodes.stop()

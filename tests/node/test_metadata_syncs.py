@@ -8,7 +8,7 @@ import pytest
 
 from allsource.config.admin_key import signed_headers
 from allsource.storage.rocksdb.opening import Opened
-from tests.support.nodes import DEADLINE_S, _quiet, running  # noqa: F401  # a fixture
+from tests.support.nodes import DEADLINE_S, running
 
 
 @pytest.mark.parametrize(("path", "body"), [("/v1/backup/done", b'{"age_s": 1}'), ("/v1/scavenge", b"")])

@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import click
 import pytest
-import structlog
 
 from allsource.cli.control.ports import free_ports
 from allsource.cli.members.api import ClusterApi
@@ -16,11 +15,6 @@ from tests.node.members import until
 from tests.support.nodes import apply, running
 
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture(autouse=True)
-def _quiet():
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
 
 
 def moved(settings, *node_ids):

@@ -9,7 +9,7 @@ from allsource import EventIdConflict, NewEvent, TooLarge
 from allsource.node.http.appends import GENERATED
 from allsource.storage.model.appends.append import PARTS_MAX
 from tests.releases.builds import ROOT
-from tests.support.nodes import Nodes, _quiet, settings_in  # noqa: F401
+from tests.support.nodes import Nodes, settings_in
 
 pytestmark = pytest.mark.long
 
@@ -24,9 +24,7 @@ async def test_http_checks_the_given_ids_also_after_a_failover(tmp_path):
         path = "/v1/streams/s/events?timeout=30s"
         return (await nodes.http(next(iter(nodes.running)), path, {"events": events}))[0]
 
-    await nodes.start()
-    try:
-        await nodes.ready()
+    async with nodes:
         stored = [await post(a, b), await post(x), await post(*generated), await post(None, None)]
         assert set(stored) <= {200, 201}
         async with nodes.client() as client:
@@ -40,8 +38,6 @@ async def test_http_checks_the_given_ids_also_after_a_failover(tmp_path):
                 await client.append("s", [NewEvent.json("T", id=uuid4()) for _ in range(PARTS_MAX + 1)])
             assert list(await client.lookup("s", map(UUID, generated))) == [UUID(generated[0])]
             assert (await client.stream_info("s")).current_version == 7
-    finally:
-        await nodes.stop()
 
 
 def test_the_typescript_client_marks_its_ids_as_the_node_expects():

@@ -11,7 +11,7 @@ from allsource.cli.members.api import ClusterApi
 from allsource.cluster.membership import departure
 from allsource.storage.model.events import NewEvent
 from tests.node.members import streams_in
-from tests.support.nodes import Nodes, _quiet, apply, running, settings_in  # noqa: F401
+from tests.support.nodes import Nodes, apply, running, settings_in
 from tests.waiting import until
 
 pytestmark = pytest.mark.long

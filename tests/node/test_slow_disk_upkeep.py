@@ -23,7 +23,7 @@ from allsource.storage.model.stream_names.groups import PARKED, parked_stream
 from allsource.storage.model.timers import Timer
 from tests import waiting
 from tests.node.members import streams_in
-from tests.support.nodes import Nodes, _quiet, settings_in  # noqa: F401
+from tests.support.nodes import Nodes, settings_in
 from tests.support.slow_disk import slow_disk
 
 pytestmark = pytest.mark.long

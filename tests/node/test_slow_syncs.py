@@ -169,15 +169,10 @@ async def main(directory):
     pause_gate.LINGER_S = 0.3
     sender.INTERRUPTED_S = 0
     settings = settings_in(directory, 3)
-    nodes = Nodes(replace(settings, storage=replace(settings.storage, copy_bytes_min=0)))
-    await nodes.start()
-    try:
-        await nodes.ready()
+    async with Nodes(replace(settings, storage=replace(settings.storage, copy_bytes_min=0))) as nodes:
         await nodes.shows("n1", lambda view: view["map_version"] == 1)
         async with nodes.client() as client:
             await run_each(Work(nodes, client))
-    finally:
-        await nodes.stop()
 
 
 @pytest.mark.process

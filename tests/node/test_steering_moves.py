@@ -40,10 +40,7 @@ def cluster_command(monkeypatch, capsys, tmp_path):
 
 async def test_a_removal_is_shown_cancelled_and_sped_up(tmp_path, cluster_command):
     file = settings_in(tmp_path, 4, partitions=2, heartbeat_interval_ms=50)
-    nodes = Nodes(replace(file, storage=replace(file.storage, catch_up_bytes_per_s=CRAWL)))
-    try:
-        await nodes.start()
-        await nodes.ready()
+    async with Nodes(replace(file, storage=replace(file.storage, catch_up_bytes_per_s=CRAWL))) as nodes:
         async with nodes.client() as client:
             for stream in streams_in(0, 12, partitions=2):
                 await client.append(stream, NewEvent("T", Random(0).randbytes(MIB // 4), encoding=BINARY))
@@ -74,8 +71,6 @@ async def test_a_removal_is_shown_cancelled_and_sped_up(tmp_path, cluster_comman
         await nodes.shows("n1", lambda view: 0 in view["rebalance"]["under_replicated"])
         await cluster_command(file, "rate 1GiB")
         await nodes.shows("n1", lambda view: not view["rebalance"]["under_replicated"])
-    finally:
-        await nodes.stop()
 
 
 async def test_a_node_that_never_starts_blocks_its_moves_until_cancel(tmp_path, cluster_command):
@@ -120,10 +115,7 @@ async def test_apply_waits_for_a_new_node_that_is_lost_until_it_starts(
 @pytest.mark.long
 async def test_the_reports_during_a_repair_do_not_count_on_the_lost_node(tmp_path, cluster_command):
     file = settings_in(tmp_path, 4, partitions=1, heartbeat_interval_ms=50, reassign_after_ms=1000)
-    nodes = Nodes(replace(file, storage=replace(file.storage, catch_up_bytes_per_s=CRAWL)))
-    try:
-        await nodes.start()
-        await nodes.ready()
+    async with Nodes(replace(file, storage=replace(file.storage, catch_up_bytes_per_s=CRAWL))) as nodes:
         async with nodes.client() as client:
             for _ in range(12):
                 await client.append("a", NewEvent("T", Random(0).randbytes(MIB // 4), encoding=BINARY))
@@ -135,8 +127,6 @@ async def test_the_reports_during_a_repair_do_not_count_on_the_lost_node(tmp_pat
         assert ("remove n3 --dead" in status, "n3 is up" in status) == (True, False), status
         assert "warning: n3 is down" in await cluster_command(file, "remove n2 --dry-run")
         assert "warning" not in await cluster_command(file, "replace n3 --dry-run")
-    finally:
-        await nodes.stop()
 
 
 async def test_a_pause_holds_a_removal_across_a_restart_and_a_cordon_still_ends(tmp_path, cluster_command):

@@ -1,13 +1,11 @@
-from collections.abc import AsyncIterator, Iterator
 from itertools import count
 from pathlib import Path
 
 import pytest
 
-from allsource.client import Client
-from allsource.testing.node import MemoryNode
 from tests.outbox.shop import Shop
 from tests.storage.postgres_server import PostgresServer
+from tests.support.server_fixtures import memory_node
 from tests.support.stores import new_store, sample_on_a_database
 
 __all__ = ["new_store"]
@@ -19,12 +17,6 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     if "server" in getattr(item, "fixturenames", ()):
         item.add_marker("postgres")
     sample_on_a_database(item, "shop", "postgres")
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[PostgresServer]:
-    with PostgresServer() as started:
-        yield started
 
 
 @pytest.fixture
@@ -44,13 +36,4 @@ def shop(request: pytest.FixtureRequest) -> Shop:
     return request.getfixturevalue(request.param)
 
 
-@pytest.fixture
-def node() -> Iterator[MemoryNode]:
-    with MemoryNode(partitions=4) as started:
-        yield started
-
-
-@pytest.fixture
-async def client(node: MemoryNode) -> AsyncIterator[Client]:
-    async with node.client(timeout_s=60) as opened:
-        yield opened
+node = memory_node(partitions=4)

@@ -23,16 +23,14 @@ from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes
 from tests.outbox.shop import OUTBOX, Shop, types_of
 from tests.storage.postgres_server import PostgresServer
+from tests.support.server_fixtures import node_or_database
 from tests.support.stores import on_a_node
 from tests.waiting import until
 
 SEND = term.send_append
 
 
-@pytest.fixture
-def node(new_store):
-    with new_store(partitions=4) as store:
-        yield store
+node = node_or_database(partitions=4)
 
 
 def timer(name: str = "expiry") -> Timer:

@@ -10,14 +10,12 @@ from allsource.eventsourcing.library import IntegrityError, OperationalError
 from allsource.eventsourcing.sharing import Lease
 from allsource.testing.node import MemoryNode
 from tests.pyeventsourcing.events import stored, tracking
+from tests.support.server_fixtures import memory_node
 
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture
-def node() -> Iterator[MemoryNode]:
-    with MemoryNode() as one:
-        yield one
+node = memory_node()
 
 
 @pytest.fixture

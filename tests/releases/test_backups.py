@@ -34,7 +34,6 @@ from tests.releases.stores import (
 )
 from tests.support import trading
 from tests.support.backups import events_of
-from tests.support.nodes import _quiet  # noqa: F401
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process

@@ -11,7 +11,6 @@ from allsource.cli.app import run
 from tests.releases.builds import WITH_COMMANDS, WITH_DATABASE, WITH_NAMESPACES
 from tests.releases.programs import bank
 from tests.releases.stores import BRANCH_TOKEN, config_with_users, reach, running, unpack
-from tests.support.nodes import _quiet  # noqa: F401
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long

@@ -9,7 +9,6 @@ from allsource.cli.control.cluster import write_config
 from allsource.client import NewEvent
 from tests.releases.builds import RELEASE_0_6, build_of
 from tests.releases.stores import CLUSTERS, SETTINGS, command, running
-from tests.support.nodes import _quiet  # noqa: F401
 
 pytestmark = pytest.mark.process
 

@@ -12,7 +12,6 @@ from allsource import NewEvent, StreamDeleted, TimerFired, open_repository
 from allsource.cli.control.cluster import write_config
 from tests.releases.builds import FORMAT_4, PROGRAMS, WITH_DATABASE, WITH_TABLES, build_of
 from tests.releases.stores import CLUSTERS, SETTINGS, running, unpack
-from tests.support.nodes import _quiet  # noqa: F401
 
 pytestmark = pytest.mark.process
 

@@ -9,7 +9,6 @@ from allsource import EventIdConflict, NewEvent
 from allsource.cli.control.cluster import write_config
 from tests.releases.builds import PROGRAMS, RELEASE_0_12, build_of
 from tests.releases.stores import CLUSTERS, SETTINGS, reach, running
-from tests.support.nodes import _quiet  # noqa: F401
 
 pytestmark = pytest.mark.long
 

@@ -10,7 +10,6 @@ from allsource import EventIdConflict, NewEvent
 from allsource.cli.control.cluster import write_config
 from tests.releases.builds import WITH_NAMESPACES
 from tests.releases.stores import CLUSTERS, SETTINGS, config_with_namespace, outcome_of, running, unpack
-from tests.support.nodes import _quiet  # noqa: F401
 from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("commit", WITH_NAMESPACES)]

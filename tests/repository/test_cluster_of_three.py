@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-import structlog
 
 from allsource.repository import open_repository
 from allsource.storage.model.events import NewEvent
@@ -16,12 +15,8 @@ STREAMS = [f"s{number}" for number in range(7)]
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = Nodes(settings_in(tmp_path, 3))
-    await nodes.start()
-    await nodes.ready()
-    yield nodes
-    await nodes.stop()
+    async with Nodes(settings_in(tmp_path, 3)) as nodes:
+        yield nodes
 
 
 async def test_stopping_a_node_does_not_affect_the_program(nodes: Nodes) -> None:

@@ -20,6 +20,7 @@ from tests.storage.calls_contract import Awaited, CallsContract
 from tests.storage.decision_contract import against_the_pure_decision, outcome_on_a_node
 from tests.storage.deletion_contract import DeletionContract, Scavenge
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract
+from tests.support.server_fixtures import memory_node
 from tests.waiting import until
 
 
@@ -86,10 +87,7 @@ class ClusterBackend:
             self._node.__exit__(None, None, None)
 
 
-@pytest.fixture(scope="module")
-def shared_node() -> Iterator[MemoryNode]:
-    with MemoryNode() as node:
-        yield node
+shared_node = memory_node(scope="module")
 
 
 def address_of(node: MemoryNode) -> str:

@@ -94,15 +94,9 @@ async def test_a_node_decides_by_its_setting(tmp_path):
     @asynccontextmanager
     async def node_that_does(choice):
         limits = replace(settings.limits, reserved_streams=choice)
-        nodes = Nodes(replace(settings, limits=limits))
-        await nodes.start()
-        try:
-            await nodes.ready()
-            async with nodes.client() as client:
-                yield client
-                await check_system_streams_are_refused(client)
-        finally:
-            await nodes.stop()
+        async with Nodes(replace(settings, limits=limits)) as nodes, nodes.client() as client:
+            yield client
+            await check_system_streams_are_refused(client)
 
     settings = settings_in(tmp_path, 1)
     async with node_that_does("allow") as client:

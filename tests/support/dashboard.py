@@ -53,30 +53,29 @@ def shown(tmp_path_factory: pytest.TempPathFactory) -> Labels:
 async def page_of_a_node(directory: Path) -> str:
     """`/metrics` of one of three running nodes, as Prometheus receives it."""
     users = write_users(directory / "users.yaml", {"namespace": "s", "prefixes": ["s-"], "bytes": "1GiB"})
-    nodes = Nodes(settings_in(directory, 3, auth=AuthSettings(users_file=str(users), anonymous="allow")))
-    await nodes.start()
-    try:
-        await nodes.ready()
-        async with nodes.client() as client, aiohttp.ClientSession() as session:
-            for number in range(16):
-                await client.append(f"s-{number}", [NewEvent.json("T", number)])
-                await client.read_stream(f"s-{number}")
-            for number in range(8):  # one of them is coordinated by n1
-                await client._access.beat(f"group-{number}", "a member")
-                await client.group(f"group-{number}").resume()
-            await client.group("paused").pause()
-            await client.append("s-0", [NewEvent.json("T", 0)])
-            await client.set_retention([{"prefix": "s-0", "max_count": 1}])
-            url = f"http://127.0.0.1:{nodes.settings.node('n1').http_port}/metrics"
-            async with asyncio.timeout(30):
-                while True:
-                    async with session.get(url) as answer:
-                        page = await answer.text()
-                        if all(text in page for text in _LATE):
-                            return page
-                    await asyncio.sleep(0.05)
-    finally:
-        await nodes.stop()
+    settings = settings_in(directory, 3, auth=AuthSettings(users_file=str(users), anonymous="allow"))
+    async with (
+        Nodes(settings) as nodes,
+        nodes.client() as client,
+        aiohttp.ClientSession() as session,
+    ):
+        for number in range(16):
+            await client.append(f"s-{number}", [NewEvent.json("T", number)])
+            await client.read_stream(f"s-{number}")
+        for number in range(8):  # one of them is coordinated by n1
+            await client._access.beat(f"group-{number}", "a member")
+            await client.group(f"group-{number}").resume()
+        await client.group("paused").pause()
+        await client.append("s-0", [NewEvent.json("T", 0)])
+        await client.set_retention([{"prefix": "s-0", "max_count": 1}])
+        url = f"http://127.0.0.1:{nodes.settings.node('n1').http_port}/metrics"
+        async with asyncio.timeout(30):
+            while True:
+                async with session.get(url) as answer:
+                    page = await answer.text()
+                    if all(text in page for text in _LATE):
+                        return page
+                await asyncio.sleep(0.05)
 
 
 def errors_of(where: str, expression: str, shown: Labels) -> Iterator[str]:

@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 import aiohttp
 import pytest
-import structlog
 
 from tests.support.http_servers import Servers
 from tests.support.nodes import Nodes, settings_in
@@ -54,12 +53,8 @@ class Follower:
 
 @pytest.fixture
 async def node(servers: Servers, tmp_path: Path) -> AsyncIterator[Nodes]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    node = servers.in_loop(settings_in(tmp_path, 1))
-    await node.start()
-    await node.ready()
-    yield node
-    await node.stop()
+    async with servers.in_loop(settings_in(tmp_path, 1)) as node:
+        yield node
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import aiohttp
 import pytest
@@ -45,11 +45,24 @@ def settings_in(directory: Path, nodes: int, **others: Any) -> Settings:
 
 
 class Nodes:
-    """Nodes that run in this process."""
+    """Nodes that run in this process. `async with` starts all of them, and waits until they are ready."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.running: dict[str, RunningNode] = {}
+        discard_logs()
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self.start()
+            await self.ready()
+        except BaseException:
+            await self.stop()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
 
     async def start(self, *node_ids: str) -> None:
         for node_id in node_ids or [node.id for node in self.settings.nodes]:
@@ -96,10 +109,14 @@ class Nodes:
         )
 
 
+def discard_logs() -> None:
+    """pytest closes its capture before the last node stops."""
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+
+
 @pytest.fixture(autouse=True)
 def _quiet() -> None:
-    """Discard the nodes' logs: pytest closes its capture before the last node stops."""
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    discard_logs()
 
 
 async def until_caught_up(subscription):
@@ -118,15 +135,11 @@ async def until_caught_up(subscription):
 @asynccontextmanager
 async def running(directory, size, **settings):
     """A cluster that has written its first map and one event."""
-    nodes = Nodes(settings_in(directory, size, **settings))
-    try:
-        await nodes.start()
+    async with Nodes(settings_in(directory, size, **settings)) as nodes:
         await nodes.settled()
         async with nodes.client() as client:
             await client.append("before", [NewEvent.json("T", 1)])
         yield nodes
-    finally:
-        await nodes.stop()
 
 
 async def apply(settings):

@@ -18,13 +18,8 @@ PARTITIONS = 4
 
 @asynccontextmanager
 async def running(settings):
-    nodes = Nodes(settings)
-    try:
-        await nodes.start()
-        await nodes.ready()
+    async with Nodes(settings) as nodes:
         yield nodes
-    finally:
-        await nodes.stop()
 
 
 def config(directory, name, nodes):

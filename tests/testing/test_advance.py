@@ -5,15 +5,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from allsource import InvalidRequest, NewEvent, Timer, TimerFired
-from allsource.testing.node import MemoryNode
+from tests.support.server_fixtures import memory_node
 
 DAY = timedelta(days=1)
 
 
-@pytest.fixture
-def node():
-    with MemoryNode(partitions=4) as node:
-        yield node
+node = memory_node(partitions=4)
 
 
 @pytest.fixture

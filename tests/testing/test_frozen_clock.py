@@ -15,6 +15,7 @@ import time_machine
 from allsource import InvalidRequest, NewEvent, Timer
 from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes, Typed
+from tests.support.server_fixtures import memory_node
 
 PAST, FUTURE = datetime(2020, 3, 1, tzinfo=UTC), datetime(2090, 3, 1, tzinfo=UTC)
 DAY, TRIAL = timedelta(days=1), timedelta(days=14)
@@ -38,10 +39,7 @@ def frozen(request):
     return request.param
 
 
-@pytest.fixture
-def node():
-    with MemoryNode(partitions=2) as node:
-        yield node
+node = memory_node(partitions=2)
 
 
 async def start_trial(client, stream="trial-1", due=TRIAL):

@@ -15,6 +15,7 @@ from allsource import (
     open_repository,
 )
 from allsource.typed import BlockingTyped, Decision, EventTypes, KeyReused, Typed, matching_events
+from tests.support.server_fixtures import node_or_database
 from tests.support.stores import new_store
 from tests.typed.orders import OrderPaid, OrderPlaced, order_types
 
@@ -23,10 +24,7 @@ __all__ = ["new_store"]
 A, B = Match(["a"]), Match(["b"])
 
 
-@pytest.fixture
-def store(new_store):
-    with new_store(partitions=1) as store:
-        yield store
+store = node_or_database(partitions=1)
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import asyncio
 import json
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from io import StringIO
 from types import SimpleNamespace
 
@@ -16,16 +16,14 @@ from allsource.cluster.consumer_groups import coordinator, host
 from allsource.storage.model.stream_names.groups import FAILED, failures_stream
 from allsource.storage.model.times import TIME_FORMS
 from allsource.testing.node import MemoryNode
+from tests.support.server_fixtures import memory_node
 
 pytestmark = pytest.mark.long
 
 Run = Callable[..., str]
 
 
-@pytest.fixture(scope="module")
-def node() -> Iterator[MemoryNode]:
-    with MemoryNode(partitions=4) as node:
-        yield node
+node = memory_node(scope="module", partitions=4)
 
 
 @pytest.fixture

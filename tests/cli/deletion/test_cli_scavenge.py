@@ -7,7 +7,6 @@ from pathlib import Path
 from random import Random
 
 import pytest
-import structlog
 
 from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
@@ -41,7 +40,6 @@ async def nodes(tmp_path, monkeypatch):
     # A command runs in a thread, which cannot handle signals.
     for module in ("deletion.scavenge", "recovery.checkpoint", "deletion.remove", "events.find"):
         monkeypatch.setattr(f"allsource.cli.{module}.run_loop", asyncio.run)
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     config = write_config(
         tmp_path,
         ["n1"],
@@ -53,10 +51,8 @@ async def nodes(tmp_path, monkeypatch):
     )
     nodes = Nodes(load_settings(config))
     nodes.config = config
-    await nodes.start()
-    await nodes.ready()
-    yield nodes
-    await nodes.stop()
+    async with nodes:
+        yield nodes
 
 
 async def allsource(nodes, *words):

@@ -8,8 +8,8 @@ import pytest
 import requests
 
 from allsource.client import NewEvent
-from allsource.testing.node import MemoryNode
 from tests.support.imports import Commands
+from tests.support.server_fixtures import memory_node
 
 LABELS = ["a/b#c%d,e", "<b>שלום</b>"]
 EVENT = {"type": "T", "data": 1}
@@ -17,10 +17,7 @@ EXACT = '{"n":12345678901234567890.10}'
 LATER = {"name": "later", "due": "2999-01-01T01:00:00+01:00", "event": EVENT, "labels": LABELS}
 
 
-@pytest.fixture(scope="module")
-def node():
-    with MemoryNode(partitions=2) as node:
-        yield node
+node = memory_node(scope="module", partitions=2)
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import pytest
-import structlog
 
 from allsource.cli.transfer.destination import Destination, StreamMismatch
 from allsource.cli.transfer.export_format.lines import Stored
@@ -22,13 +21,8 @@ from tests.support.nodes import Nodes, settings_in
 
 @pytest.fixture
 async def client(tmp_path: Path) -> AsyncIterator[Client]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = Nodes(settings_in(tmp_path, 1))
-    await nodes.start()
-    await nodes.ready()
-    async with nodes.client() as client:
+    async with Nodes(settings_in(tmp_path, 1)) as nodes, nodes.client() as client:
         yield client
-    await nodes.stop()
 
 
 def events(stream: str, count: int, first: int = 1) -> list[Stored]:

@@ -10,7 +10,6 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-import structlog
 
 from allsource.cli.app import run
 from allsource.cli.options import start_of
@@ -40,7 +39,6 @@ async def other(tmp_path: Path) -> AsyncIterator[Target]:
 
 
 async def _serving(directory: Path) -> AsyncIterator[Target]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     settings = settings_in(directory, 1, cluster_id=directory.name)
     nodes = Nodes(settings)
     await nodes.start()

@@ -5,7 +5,10 @@ from contextlib import closing
 import pytest
 
 from tests.support.read_model import ReadModel
+from tests.support.server_fixtures import client
 from tests.support.stores import sample_on_a_database
+
+__all__ = ["client"]  # not the one of the fake cluster
 
 
 def pytest_itemcollected(item):

@@ -22,6 +22,7 @@ from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running, until_state
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.consumers import until_parked
+from tests.support.server_fixtures import node_or_database
 from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
 
@@ -32,16 +33,7 @@ def _quick_members(monkeypatch):
     monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
 
 
-@pytest.fixture
-def node(new_store):
-    with new_store(partitions=2) as node:
-        yield node
-
-
-@pytest.fixture
-async def client(node):
-    async with node.client(timeout_s=60) as client:
-        yield client
+node = node_or_database(partitions=2)
 
 
 class Member:

@@ -4,7 +4,7 @@ crash."""
 import asyncio
 import sqlite3
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,6 @@ from allsource.client import (
     SqliteTable,
     Unavailable,
 )
-from allsource.client.consuming import consumer as consumer_module
 from allsource.client.consuming.claim import claim
 from allsource.client.consuming.consumer import Consumer, has_start
 from allsource.client.consuming.parking import Parking
@@ -36,23 +35,13 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import PARKED, REPLAYED, parked_stream, stream_of_group
 from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running, until_parked
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import until
 
 SOON = Backoff(attempts=3, first_s=0.001, most_s=0.001)
 
 
-@pytest.fixture
-def node(new_store, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(consumer_module, "BEAT_S", 0.05)
-    monkeypatch.setattr(coordinator, "SETTLING_US", 500_000)
-    with new_store(partitions=8) as node:
-        yield node
-
-
-@pytest.fixture
-async def client(node) -> AsyncIterator[Client]:
-    async with node.client(timeout_s=60) as client:
-        yield client
+node = node_or_database(partitions=8, beat_s=0.05, settling_us=500_000)
 
 
 async def append(client: Client, numbers: range, streams: int = 5) -> None:

@@ -24,15 +24,11 @@ from tests.client.consuming.members import caught_up, running
 from tests.simulation.plan import SECOND
 from tests.simulation.process import ProcessLoop
 from tests.simulation.world import World
+from tests.support.server_fixtures import node_or_database
 from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
 
-
-@pytest.fixture
-async def client(new_store):
-    with new_store(partitions=2) as store:
-        async with store.client(timeout_s=60) as client:
-            yield client
+node = node_or_database(partitions=2)
 
 
 async def test_the_first_reads_of_a_new_group_name_the_history_of_its_store(client, monkeypatch):

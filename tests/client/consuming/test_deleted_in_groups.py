@@ -15,6 +15,7 @@ from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.stream_names.groups import failures_stream
 from tests import waiting
+from tests.support.server_fixtures import node_or_database
 
 pytestmark = pytest.mark.long
 
@@ -22,11 +23,7 @@ ONCE = Backoff(attempts=1)
 MARKER = "ada@marker.example"
 
 
-@pytest.fixture
-async def client(new_store):
-    with new_store(partitions=1) as node:
-        async with node.client() as client:
-            yield client
+node = node_or_database(partitions=1)
 
 
 async def fill(client, stream, count):

@@ -7,21 +7,21 @@ from contextlib import closing
 import pytest
 
 from allsource.client import Backoff, InvalidRequest, NewEvent, NotFound, SqliteTable
-from allsource.client.consuming import consumer, parking
+from allsource.client.consuming import parking
 from allsource.common.groups import group_control
 from allsource.storage.model.deletion.stored_errors import NOT_TRIED
 from allsource.storage.model.stream_names.groups import mark_of_group
 from tests.support.consumers import Running, until_parked
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import until
+
+node = node_or_database(partitions=1, beat_s=0.05)
 
 
 @pytest.fixture
-async def client(new_store, monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with new_store(partitions=1) as node:
-        async with node.client(timeout_s=60) as client:
-            await client.append("a", [NewEvent.json("T", number) for number in (1, 2, 3)])
-            yield client
+async def client(client):
+    await client.append("a", [NewEvent.json("T", number) for number in (1, 2, 3)])
+    return client
 
 
 class Handler:

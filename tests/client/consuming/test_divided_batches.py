@@ -10,6 +10,7 @@ from allsource.storage.model.partition import partition_of
 from tests.client.consuming.members import caught_up, running
 from tests.support.consumers import until_parked
 from tests.support.read_model import clear
+from tests.support.server_fixtures import node_or_database
 
 PARTITIONS = 2
 ORDERS = pytest.mark.parametrize("ordered", [False, True], ids=["by partition", "ordered"])
@@ -20,11 +21,7 @@ OTHER_PARTITION = next(
 )
 
 
-@pytest.fixture
-async def client(new_store):
-    with new_store(partitions=PARTITIONS) as node:
-        async with node.client() as client:
-            yield client
+node = node_or_database(partitions=PARTITIONS)
 
 
 async def set_timer(client):

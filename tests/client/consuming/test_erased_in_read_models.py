@@ -33,7 +33,6 @@ from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running
 from tests.examples import fenced, page, replaced
 from tests.node.users import grant, listed, token_of, write_users
-from tests.storage.postgres_server import PostgresServer
 from tests.support.databases import EVERY_KIND, ON_POSTGRES, projection
 from tests.typed.orders import OrderPaid, order_types
 from tests.waiting import DEADLINE_S, until
@@ -492,12 +491,6 @@ async def test_the_handler_of_the_guide_removes_an_erased_customer(shop, server)
             await shop.client.erase(BOB, [1])
             assert await shop.parked() == []
         assert [*map(tuple, await pool.fetch("SELECT stream, version FROM emails"))] == [(BOB, 2)]
-
-
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as server:
-        yield server
 
 
 @pytest.mark.parametrize("kind", EVERY_KIND)

@@ -21,11 +21,11 @@ from allsource.client import (
     NewEvent,
     SqliteTable,
 )
-from allsource.client.consuming import consumer
 from allsource.client.consuming.filter_gap import FilterGap, reads_of_difference
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
+from tests.support.server_fixtures import node_or_database
 from tests.support.stores import on_a_node
 from tests.typed.orders import order_types
 from tests.waiting import DEADLINE_S, until
@@ -36,12 +36,7 @@ NARROW, WIDE = ("Paid",), ("Paid", "Refunded")
 STREAMS = [f"order-{number}" for number in range(6)]
 
 
-@pytest.fixture
-async def client(new_store, monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with new_store(partitions=2) as node:
-        async with node.client(timeout_s=60) as client:
-            yield client
+node = node_or_database(partitions=2, beat_s=0.05)
 
 
 class View:

@@ -11,6 +11,7 @@ from allsource.client import GroupFilter, InvalidRequest, NewEvent, SqliteTable
 from allsource.client.consuming import consumer
 from allsource.client.consuming.consumer import FilterCheck
 from tests.client.consuming.members import caught_up, running, until_state
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.long
@@ -18,12 +19,7 @@ pytestmark = pytest.mark.long
 NARROW, WIDE = ("Paid",), ("Paid", "Refunded")
 
 
-@pytest.fixture
-async def client(new_store, monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with new_store(partitions=4) as node:
-        async with node.client(timeout_s=60) as client:
-            yield client
+node = node_or_database(partitions=4, beat_s=0.05)
 
 
 def member(client, types, handled, **options):

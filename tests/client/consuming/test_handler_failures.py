@@ -43,10 +43,9 @@ def node(new_store, monkeypatch):
 
 
 @pytest.fixture
-async def client(node):
-    async with node.client(timeout_s=60) as client:
-        await client.append("s", NewEvent.json("T", 0))
-        yield client
+async def client(client):
+    await client.append("s", NewEvent.json("T", 0))
+    return client
 
 
 class Handler:

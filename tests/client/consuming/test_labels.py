@@ -4,6 +4,7 @@ import pytest
 
 from allsource.client import Backoff, NewEvent
 from tests.support.consumers import Running, until_parked
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -11,13 +12,14 @@ pytestmark = pytest.mark.long
 LABELS = [("a", "b"), (), ("c",)]
 
 
+node = node_or_database(partitions=2)
+
+
 @pytest.fixture
-async def client(new_store):
-    with new_store(partitions=2) as node:
-        async with node.client(timeout_s=60) as client:
-            for labels in LABELS:
-                await client.append("s", NewEvent.json("T"), labels=labels)
-            yield client
+async def client(client):
+    for labels in LABELS:
+        await client.append("s", NewEvent.json("T"), labels=labels)
+    return client
 
 
 @pytest.mark.parametrize("ordered", [False, True])

@@ -7,6 +7,7 @@ import pytest
 from allsource.client import NewEvent
 from tests.client.consuming.members import caught_up, running
 from tests.support.live_events import live_events
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -14,11 +15,7 @@ pytestmark = pytest.mark.long
 PARTITIONS = 8
 
 
-@pytest.fixture
-async def client(new_store):
-    with new_store(partitions=PARTITIONS) as node:
-        async with node.client(timeout_s=60) as client:
-            yield client
+node = node_or_database(partitions=PARTITIONS)
 
 
 @pytest.mark.parametrize(("total", "expected"), [(None, 2 * PARTITIONS), (3, 3)])

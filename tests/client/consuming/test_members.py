@@ -4,7 +4,7 @@ import asyncio
 import random
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 
 import pytest
 
@@ -41,12 +41,6 @@ BAD = partition_of("bad", 8)
 def node(new_store, request) -> Iterator[MemoryNode]:
     with new_store(partitions=getattr(request, "param", 8)) as node:
         yield node
-
-
-@pytest.fixture
-async def client(node: MemoryNode) -> AsyncIterator[Client]:
-    async with node.client(timeout_s=60) as client:
-        yield client
 
 
 async def beginning() -> int:

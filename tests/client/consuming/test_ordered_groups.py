@@ -16,9 +16,8 @@ from allsource.client import (
     PartitionLost,
     Unavailable,
 )
-from allsource.client.consuming import consumer, ordered_worker, partition_worker
+from allsource.client.consuming import ordered_worker, partition_worker
 from allsource.client.feed import ClientFeed
-from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model.appends.append import MARKS_MAX
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.pages import ReadPartition
@@ -27,25 +26,14 @@ from allsource.storage.model.stream_names.groups import claim_mark, mark_of_grou
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.support.consumers import Running
 from tests.support.read_model import names_of, write_chains
+from tests.support.server_fixtures import node_or_database
 from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
 
 PARTITIONS = 4
 
 
-@pytest.fixture
-def node(new_store, monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.02)
-    monkeypatch.setattr(partition_worker, "MARK_EVERY_S", 0.02)
-    monkeypatch.setattr(coordinator, "SETTLING_US", 100_000)
-    with new_store(partitions=PARTITIONS) as node:
-        yield node
-
-
-@pytest.fixture
-async def client(node):
-    async with node.client(timeout_s=60) as client:
-        yield client
+node = node_or_database(partitions=PARTITIONS, beat_s=0.02, mark_every_s=0.02, settling_us=100_000)
 
 
 def listing(client, handled, **options):

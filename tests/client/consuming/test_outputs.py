@@ -10,14 +10,10 @@ from allsource.client import Backoff, EventIdConflict, NewEvent, Timer, WrongExp
 from allsource.common.appending.outputs import batch_handler
 from allsource.storage.model.appends.append import STREAMS_MAX
 from tests.support.consumers import Running
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import until
 
-
-@pytest.fixture
-async def client(new_store):
-    with new_store(partitions=4) as node:
-        async with node.client() as client:
-            yield client
+node = node_or_database(partitions=4)
 
 
 def outputs(numbers):

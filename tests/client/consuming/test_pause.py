@@ -20,7 +20,7 @@ from allsource.storage.model.stream_names.groups import stream_of_group
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.support import nodes
 from tests.support.databases import InThread
-from tests.support.nodes import _quiet  # noqa: F401  # a fixture
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import DEADLINE_S, until
 
 STREAMS = list({partition_of(f"s-{number}", 2): f"s-{number}" for number in range(9)}.values())
@@ -35,10 +35,7 @@ def _short_timers(monkeypatch):
     monkeypatch.setattr(coordinator, "SESSION_US", int(10 * DEADLINE_S * 1e6))
 
 
-@pytest.fixture
-def store(new_store):
-    with new_store(partitions=2) as store:
-        yield store
+store = node_or_database(partitions=2)
 
 
 @pytest.fixture

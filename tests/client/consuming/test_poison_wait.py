@@ -5,26 +5,18 @@ import asyncio
 import pytest
 
 from allsource.client import Backoff, HandlerFailed, NewEvent, Park
-from allsource.client.consuming import consumer, retry_reports
-from allsource.cluster.consumer_groups import coordinator
 from allsource.common.groups.stuck import stuck_in
 from allsource.storage.model.partition import partition_of
 from tests.client.consuming.members import running, until_state
 from tests.support.consumers import until_parked
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import DEADLINE_S, until
 
 HERE, ELSEWHERE = (next(f"s-{n}" for n in range(99) if partition_of(f"s-{n}", 2) == p) for p in range(2))
 HOURLY = Backoff(2, 0.001, 3600)
 
 
-@pytest.fixture
-async def client(new_store, monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
-    monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
-    with new_store(partitions=2) as node:
-        async with node.client(timeout_s=60) as client:
-            yield client
+node = node_or_database(partitions=2, beat_s=0.05, settling_us=50_000, quiet_s=0.02)
 
 
 class Handler:

@@ -3,22 +3,22 @@
 import pytest
 
 from allsource.client import GroupFilter, NewEvent, Notice
-from allsource.client.consuming import consumer
 from allsource.storage.model.stream_names.groups import prefix_mark, scope_of
 from tests.client.consuming.members import caught_up, running
+from tests.support.server_fixtures import node_or_database
 
 STREAMS = ("log-1", "order-1", "payment-1")
 BOTH = ["payment-", "order-", "order-1"]
 
 
+node = node_or_database(partitions=1, beat_s=0.05)
+
+
 @pytest.fixture
-async def client(new_store, monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with new_store(partitions=1) as node:
-        async with node.client(timeout_s=60) as client:
-            for stream in STREAMS:
-                await client.append(stream, NewEvent.json("Written"))
-            yield client
+async def client(client):
+    for stream in STREAMS:
+        await client.append(stream, NewEvent.json("Written"))
+    return client
 
 
 async def test_a_group_stores_its_prefixes_and_gets_their_events_and_notices(client):

@@ -30,9 +30,9 @@ from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import until_state
-from tests.storage.postgres_server import PostgresServer
 from tests.support.consumers import until_parked
 from tests.support.databases import EVERY_KIND, ON_POSTGRES, SQLITE3, SQLITE_MODES, InThread, projection
+from tests.support.server_fixtures import own_postgres
 from tests.waiting import DEADLINE_S, until
 
 on_every_kind = pytest.mark.parametrize("view", EVERY_KIND, indirect=True)
@@ -42,10 +42,7 @@ on_asyncpg = pytest.mark.parametrize(
 in_both_orders = pytest.mark.parametrize("ordered", [False, True], ids=["partitions", "ordered"])
 
 
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer(deadlock_timeout="1s") as server:
-        yield server
+server = own_postgres(deadlock_timeout="1s")
 
 
 @pytest.fixture

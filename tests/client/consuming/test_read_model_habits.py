@@ -30,8 +30,8 @@ from allsource.client.read_models import transaction
 from allsource.cluster.consumer_groups import coordinator
 from allsource.common.appending.causes import is_in_handler
 from allsource.testing.node import MemoryNode
-from tests.storage.postgres_server import PostgresServer
 from tests.support.databases import InThread, projection
+from tests.support.server_fixtures import own_postgres
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.postgres
@@ -55,10 +55,7 @@ class Plan(orm.declarative_base()):
     children = orm.relationship("Plan")
 
 
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer(deadlock_timeout="1s") as server:
-        yield server
+server = own_postgres(deadlock_timeout="1s")
 
 
 @pytest.fixture

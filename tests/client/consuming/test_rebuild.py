@@ -31,10 +31,9 @@ def node(monkeypatch, tmp_path):
 
 
 @pytest.fixture
-async def client(node):
-    async with node.client(timeout_s=60) as client:
-        await write_chains(client, range(6))
-        yield client
+async def client(client):
+    await write_chains(client, range(6))
+    return client
 
 
 async def test_running_members_replay_all_events_and_the_parked_ones_are_forgotten(client, model):

@@ -18,31 +18,18 @@ from allsource.client import (
     RetryAfter,
     SqliteTable,
 )
-from allsource.client.consuming import consumer, retry_reports
-from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.stream_names.groups import mark_of_group
 from tests.client.consuming.members import running, until_state
 from tests.support.consumers import until_parked
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import DEADLINE_S, until
 
 HOURLY = Backoff(3, 3600, 3600)
 QUICK = Backoff(3, 0.001, 0.001)
 
 
-@pytest.fixture
-def node(new_store, monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
-    monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
-    with new_store(partitions=2) as node:
-        yield node
-
-
-@pytest.fixture
-async def client(node):
-    async with node.client(timeout_s=60) as client:
-        yield client
+node = node_or_database(partitions=2, beat_s=0.05, settling_us=50_000, quiet_s=0.02)
 
 
 def failing(client, calls, *errors, **options):

@@ -24,16 +24,9 @@ from allsource.client.read_models import row_locks
 from allsource.cluster.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running
-from tests.storage.postgres_server import PostgresServer
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.postgres
-
-
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as server:
-        yield server
 
 
 @pytest.fixture

@@ -1,25 +1,12 @@
 """What a member logs: the event that failed, and an outage."""
 
-import pytest
-
 from allsource.client import Backoff, NewEvent, Unavailable
-from allsource.client.consuming import consumer, shared_state
-from allsource.testing.node import MemoryNode
+from allsource.client.consuming import shared_state
 from tests.support.consumers import Running, until_parked
+from tests.support.server_fixtures import memory_node
 from tests.waiting import until
 
-
-@pytest.fixture
-def node(monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with MemoryNode(partitions=1) as node:
-        yield node
-
-
-@pytest.fixture
-async def client(node):
-    async with node.client(timeout_s=60) as client:
-        yield client
+node = memory_node(partitions=1, beat_s=0.05)
 
 
 def lines(caplog, text):

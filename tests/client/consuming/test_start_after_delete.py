@@ -7,17 +7,13 @@ import pytest
 from allsource.client import NewEvent
 from allsource.client.consuming import consumer
 from tests.client.consuming.members import caught_up, running, until_state
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.parametrize("ordered", [False, True])
 
 
-@pytest.fixture
-async def client(new_store, monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with new_store(partitions=4) as node:
-        async with node.client(timeout_s=DEADLINE_S) as client:
-            yield client
+node = node_or_database(partitions=4, beat_s=0.05)
 
 
 def member(client, handled, ordered):

@@ -33,7 +33,6 @@ from allsource.client.read_models.blocking_tables import TableThreads
 from allsource.client.read_models.tables import _CREATE
 from allsource.storage.model.partition import partition_of
 from tests.client.consuming.members import until_state
-from tests.storage.postgres_server import PostgresServer
 from tests.support.consumers import until_parked
 from tests.support.databases import EVERY_KIND, ON_POSTGRES, ON_SQLITE, SQLITE3, InThread, projection
 from tests.waiting import DEADLINE_S, until
@@ -42,12 +41,6 @@ on_postgres = pytest.mark.parametrize(
     "view", [pytest.param(kind, marks=pytest.mark.postgres) for kind in ON_POSTGRES], indirect=True
 )
 on_every_kind = pytest.mark.parametrize("view", EVERY_KIND, indirect=True)
-
-
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as server:
-        yield server
 
 
 @pytest.fixture

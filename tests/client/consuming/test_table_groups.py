@@ -15,10 +15,9 @@ from allsource.client import (
     PostgresTable,
     SqliteTable,
 )
-from allsource.client.consuming import consumer
 from allsource.client.consuming.parking import Parking
-from tests.storage.postgres_server import PostgresServer
 from tests.support.consumers import Running, until_parked
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import DEADLINE_S, until
 
 
@@ -52,12 +51,6 @@ class View:
         assert self.applied == applied
 
 
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as server:
-        yield server
-
-
 @pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.postgres)])
 async def view(request):
     if request.param == "sqlite":
@@ -86,14 +79,14 @@ async def view(request):
         yield View(table, commit, pool.execute)
 
 
+node = node_or_database(partitions=1, beat_s=0.05)
+
+
 @pytest.fixture
-async def client(new_store, monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with new_store(partitions=1) as node:
-        async with node.client(timeout_s=60) as client:
-            for number, stream in enumerate("abab"):
-                await client.append(stream, NewEvent.json("T", number))
-            yield client
+async def client(client):
+    for number, stream in enumerate("abab"):
+        await client.append(stream, NewEvent.json("T", number))
+    return client
 
 
 async def test_a_skip_reaches_the_table_and_a_rebuild_does_not_inherit_it(client, view):

@@ -9,9 +9,9 @@ import pytest
 from allsource import EventIdConflict, NewEvent, Timer, TimerFired
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import as_datetime
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running
 from tests.storage.timer_contract import timer
+from tests.support.server_fixtures import memory_node
 from tests.waiting import DEADLINE_S
 
 FAST, SLOW, ORDER = (
@@ -19,16 +19,7 @@ FAST, SLOW, ORDER = (
 )
 
 
-@pytest.fixture
-def node():
-    with MemoryNode(partitions=3) as node:
-        yield node
-
-
-@pytest.fixture
-async def client(node):
-    async with node.client(timeout_s=60) as client:
-        yield client
+node = memory_node(partitions=3)
 
 
 async def pending(client):

@@ -16,18 +16,13 @@ from allsource.client import (
     SqliteTable,
     WaitTimeout,
 )
-from allsource.client.consuming import consumer, partition_worker
+from allsource.client.consuming import partition_worker
 from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running
+from tests.support.server_fixtures import node_or_database
 from tests.waiting import DEADLINE_S
 
-
-@pytest.fixture
-async def client(new_store, monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with new_store(partitions=2) as node:
-        async with node.client(timeout_s=60) as client:
-            yield client
+node = node_or_database(partitions=2, beat_s=0.05)
 
 
 def wait(client, append, timeout_s=DEADLINE_S):

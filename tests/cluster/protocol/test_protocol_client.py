@@ -20,6 +20,7 @@ from allsource.cluster.protocol.node_session import ServerSession
 from allsource.testing.node import MemoryNode
 from tests.cluster.protocol.wire_samples import acceptor
 from tests.examples import fenced
+from tests.support.server_fixtures import memory_node
 
 PAGE = (Path(__file__).parents[3] / "cluster" / "protocol" / "PROTOCOL.md").read_text()
 INDEX_BITS = 42
@@ -81,10 +82,7 @@ class PageClient:
         ]
 
 
-@pytest.fixture
-def node() -> Iterator[MemoryNode]:
-    with MemoryNode() as node:
-        yield node
+node = memory_node()
 
 
 @pytest.fixture

@@ -9,7 +9,6 @@ from pathlib import Path
 import aiohttp
 import click
 import pytest
-import structlog
 
 from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
@@ -38,7 +37,6 @@ def authorities(tmp_path: Path) -> CertificateAuthorities:
 async def node(
     servers: Servers, tmp_path: Path, authorities: CertificateAuthorities
 ) -> AsyncIterator[NodeSettings]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     users = write_users(
         tmp_path / "users.yaml",
         {**listed("orders", ORDERS, ()), "certificate": True},
@@ -128,7 +126,6 @@ async def test_a_certificate_of_an_unknown_user_gives_no_access(
 
 
 async def test_the_certificate_of_a_removed_user_stays_revoked(tmp_path: Path) -> None:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     files = {"cert": "n1.pem", "key": "n1.key", "peer_ca": "nodes.pem", "ca": "clients.pem"}
     config = write_config(
         tmp_path,

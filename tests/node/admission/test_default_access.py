@@ -8,7 +8,6 @@ from typing import Any
 
 import httpx
 import pytest
-import structlog
 
 from allsource.config.schema import AuthSettings
 from allsource.config.sign_in import is_sign_in_token, sign_in_token
@@ -27,17 +26,11 @@ def bearer(token: str) -> dict[str, str]:
 
 @asynccontextmanager
 async def running(servers: Servers, directory: Path, **given: Any) -> AsyncIterator[httpx.AsyncClient]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     settings = settings_in(directory, 1, **{"auth": AuthSettings(), "client_secret": SECRET, **given})
-    nodes = servers.in_loop(settings)
-    await nodes.start()
-    try:
-        await nodes.ready()
+    async with servers.in_loop(settings):
         url = f"http://127.0.0.1:{settings.nodes[0].http_port}"
         async with httpx.AsyncClient(base_url=url, timeout=DEADLINE_S, trust_env=False) as http:
             yield http
-    finally:
-        await nodes.stop()
 
 
 async def test_only_the_probes_and_the_console_need_no_credential(servers: Servers, tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ from typing import Any
 
 import aiohttp
 import pytest
-import structlog
 
 from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, tls_context
 from allsource.cluster.protocol.certificate_names import CertificateSubject
@@ -76,7 +75,6 @@ class Running:
 async def running(
     servers: Servers, directory: Path, mode: str, anonymous: str | None
 ) -> AsyncIterator[Running]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     one = Running(directory, mode, anonymous)
     nodes = servers.in_loop(one.settings)
     await nodes.start()

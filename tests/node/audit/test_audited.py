@@ -7,7 +7,6 @@ from typing import Any
 
 import aiohttp
 import pytest
-import structlog
 
 from allsource.client import AccessDenied, Client, ConnectionRefused, InvalidRequest, NewEvent
 from allsource.testing.node import MemoryNode
@@ -18,18 +17,10 @@ AUDIT = "/v1/streams/$audit/events"
 PATIENCE_S = 60.0
 
 
-@pytest.fixture(autouse=True)
-def _quiet() -> None:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-
-
 @pytest.fixture
 async def three(tmp_path: Path) -> AsyncIterator[Nodes]:
-    nodes = Nodes(settings_in(tmp_path, 3))
-    await nodes.start()
-    await nodes.ready()
-    yield nodes
-    await nodes.stop()
+    async with Nodes(settings_in(tmp_path, 3)) as nodes:
+        yield nodes
 
 
 def audit_rows(page: dict[str, Any]) -> list[tuple[str, ...]]:

@@ -124,10 +124,7 @@ async def test_a_node_closes_its_connections_with_a_peer_that_was_downgraded(tmp
         return {} if formats.format_of("n3") == 5 else reports(formats)
 
     monkeypatch.setattr(MemberFormats, "reports", none_from_n3)
-    nodes = Nodes(settings_in(tmp_path, 3, partitions=1, durability="os"))
-    await nodes.start()
-    try:
-        await nodes.ready()
+    async with Nodes(settings_in(tmp_path, 3, partitions=1, durability="os")) as nodes:
         await nodes.shows("n1", lambda view: {node["state"] for node in view["nodes"]} == {"up"})
         async with nodes.client("n1") as client:
             await client.append("s", NewEvent.json("T", 1))
@@ -135,5 +132,3 @@ async def test_a_node_closes_its_connections_with_a_peer_that_was_downgraded(tmp
             for node_id in ("n1", "n2"):
                 await nodes.shows(node_id, lambda view: view["nodes"][2]["state"] == "down")
             await client.append("s", NewEvent.json("T", 2))
-    finally:
-        await nodes.stop()

@@ -27,11 +27,10 @@ TRACES = [
 async def node(servers, tmp_path):
     """A node whose pages are shorter than a batch."""
     settings = settings_in(tmp_path, 1)
-    nodes = servers.in_loop(replace(settings, limits=replace(settings.limits, read_events_max=2)))
-    await nodes.start()
-    await nodes.ready()
-    yield nodes
-    await nodes.stop()
+    async with servers.in_loop(
+        replace(settings, limits=replace(settings.limits, read_events_max=2))
+    ) as nodes:
+        yield nodes
 
 
 async def deliver(node, mode, path, more, data=1):

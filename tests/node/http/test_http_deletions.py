@@ -71,24 +71,18 @@ class Shop:
 @pytest.fixture
 async def shop(servers: Servers, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
     users = write_users(tmp_path / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
-    nodes = servers.in_loop(
-        settings_in(
-            tmp_path,
-            getattr(request, "param", 1),
-            partitions=PARTITIONS,
-            durability="os",
-            auth=AuthSettings(users_file=str(users)),
-            limits=Limits(reserved_streams="allow"),
-        )
+    count, auth = getattr(request, "param", 1), AuthSettings(users_file=str(users))
+    limits = Limits(reserved_streams="allow")
+    settings = settings_in(
+        tmp_path, count, partitions=PARTITIONS, durability="os", auth=auth, limits=limits
     )
-    await nodes.start()
-    try:
-        await nodes.ready()
-        async with aiohttp.ClientSession() as http, nodes.client() as client:
-            await client.append("{t}-s", [NewEvent.json("T", MARKER, metadata=MARKER) for _ in range(4)])
-            yield Shop(nodes, http, client)
-    finally:
-        await nodes.stop()
+    async with (
+        servers.in_loop(settings) as nodes,
+        aiohttp.ClientSession() as http,
+        nodes.client() as client,
+    ):
+        await client.append("{t}-s", [NewEvent.json("T", MARKER, metadata=MARKER) for _ in range(4)])
+        yield Shop(nodes, http, client)
 
 
 async def test_every_read_shows_truncation_and_erasure(shop: Shop) -> None:

@@ -66,16 +66,14 @@ async def shop(servers: Servers, tmp_path: Path, request: pytest.FixtureRequest)
         durability="os",
         auth=AuthSettings(users_file=str(users)),
     )
-    nodes = servers.in_loop(settings)
-    await nodes.start()
-    try:
-        await nodes.ready()
-        async with aiohttp.ClientSession() as http, nodes.client() as client:
-            for stream in STREAMS:
-                await client.append(stream, NewEvent.json(stream[0].upper(), 1), labels=[LABEL, "x"])
-            yield Shop(nodes, http, client)
-    finally:
-        await nodes.stop()
+    async with (
+        servers.in_loop(settings) as nodes,
+        aiohttp.ClientSession() as http,
+        nodes.client() as client,
+    ):
+        for stream in STREAMS:
+            await client.append(stream, NewEvent.json(stream[0].upper(), 1), labels=[LABEL, "x"])
+        yield Shop(nodes, http, client)
 
 
 async def test_every_format_has_the_labels(shop: Shop) -> None:

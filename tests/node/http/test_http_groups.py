@@ -74,12 +74,6 @@ def node(servers, tmp_path, monkeypatch):
 
 
 @pytest.fixture
-async def client(node):
-    async with node.client(timeout_s=60) as client:
-        yield client
-
-
-@pytest.fixture
 async def api(node):
     headers = {"Authorization": f"Bearer {node.secret}", "X-Request-Timeout": "60s"}
     async with aiohttp.ClientSession(node.http, headers=headers) as http:

@@ -11,6 +11,7 @@ from allsource.node.http.subscriptions import heartbeat, subscribe
 from allsource.storage.model.reads.subscriptions import Delivery
 from tests.support.followers import PATIENCE_S, Follower, append
 from tests.support.nodes import running
+from tests.support.server_fixtures import node_or_serve
 
 
 @pytest.fixture(autouse=True)
@@ -18,16 +19,7 @@ def _quick(monkeypatch):
     monkeypatch.setattr(heartbeat, "HEARTBEAT_S", 0.05)
 
 
-@pytest.fixture(scope="module")
-def node(servers):
-    with servers.in_thread(partitions=2) as node:
-        yield node
-
-
-@pytest.fixture
-async def http(node):
-    async with aiohttp.ClientSession(node.http) as http:
-        yield http
+node = node_or_serve(scope="module", partitions=2)
 
 
 @asynccontextmanager

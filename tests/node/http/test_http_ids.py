@@ -64,15 +64,10 @@ async def store(servers: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(ids, "WORK_BYTES", 1)
     users = write_users(tmp_path / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
     auth = AuthSettings(users_file=str(users))
-    nodes = servers.in_loop(settings_in(tmp_path, 1, partitions=3, durability="os", auth=auth))
-    await nodes.start()
-    try:
-        await nodes.ready()
+    async with servers.in_loop(settings_in(tmp_path, 1, partitions=3, durability="os", auth=auth)) as nodes:
         url = f"http://127.0.0.1:{nodes.settings.nodes[0].http_port}"
         async with aiohttp.ClientSession(url) as http, nodes.client() as client:
             yield Store(http, client)
-    finally:
-        await nodes.stop()
 
 
 async def test_the_index_finds_a_first_event_and_a_scan_finds_any_other(store: Store) -> None:

@@ -8,16 +8,14 @@ import pytest
 from allsource.node.http.queries import FORM, PARAMETERS_MAX
 from allsource.storage.model.labels import LABELS_MAX, MATCH_TYPES_MAX, MATCHES_MAX
 from tests.support.followers import Follower
+from tests.support.server_fixtures import node_or_serve
 
 TYPES = [f"{'é' * 100}{number}" for number in range(MATCH_TYPES_MAX)]
 LABELS = [f"{'é' * 60}{number}" for number in range(LABELS_MAX)]
 FILTER = [("type", name) for name in TYPES]
 
 
-@pytest.fixture(scope="module")
-def node(servers):
-    with servers.in_thread(partitions=1) as node:
-        yield node
+node = node_or_serve(scope="module", partitions=1)
 
 
 @pytest.fixture

@@ -44,7 +44,7 @@ from tests.client.consuming.members import until_state
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.http_workers import HttpWorker, call
 from tests.support.live_events import live_events
-from tests.support.nodes import _quiet, running  # noqa: F401  # a fixture
+from tests.support.nodes import running
 from tests.waiting import DEADLINE_S, block_calls
 
 PARTITIONS = 4
@@ -71,12 +71,6 @@ def users(tmp_path):
 def node(servers, users):
     with servers.in_thread(partitions=PARTITIONS, users_file=users) as node:
         yield node
-
-
-@pytest.fixture
-async def client(node):
-    async with node.client(timeout_s=DEADLINE_S) as client:
-        yield client
 
 
 def session(node, user):

@@ -18,11 +18,10 @@ BODY = {"events": [{"type": "T", "data": 1}]}
 async def node(servers, tmp_path):
     """A node that allows reserved names."""
     settings = settings_in(tmp_path, 1)
-    nodes = servers.in_loop(replace(settings, limits=replace(settings.limits, reserved_streams="allow")))
-    await nodes.start()
-    await nodes.ready()
-    yield nodes
-    await nodes.stop()
+    async with servers.in_loop(
+        replace(settings, limits=replace(settings.limits, reserved_streams="allow"))
+    ) as nodes:
+        yield nodes
 
 
 async def test_every_name_can_stand_in_the_query_and_most_in_the_path(node):

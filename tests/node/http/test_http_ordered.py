@@ -1,7 +1,7 @@
 """Ordered reading over HTTP: pages of the whole store in both directions, and ordered subscriptions."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from typing import Any
 from uuid import uuid4
 
@@ -21,7 +21,7 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import as_microseconds, read_time
 from allsource.testing.node import MemoryNode
 from tests.support.followers import Follower, messages
-from tests.support.http_servers import Servers
+from tests.support.server_fixtures import node_or_serve
 from tests.waiting import DEADLINE_S
 
 
@@ -30,22 +30,13 @@ def prefix() -> str:
     return f"{uuid4().hex}-"
 
 
-@pytest.fixture(scope="module")
-def node(servers: Servers) -> Iterator[MemoryNode]:
-    with servers.in_thread(partitions=8) as node:
-        yield node
+node = node_or_serve(scope="module", partitions=8)
 
 
 @pytest.fixture(scope="module")
 def client(node: MemoryNode) -> Iterator[BlockingClient]:
     with node.blocking_client() as client:
         yield client
-
-
-@pytest.fixture
-async def http(node: MemoryNode) -> AsyncIterator[aiohttp.ClientSession]:
-    async with aiohttp.ClientSession(node.http) as session:
-        yield session
 
 
 def write_chain(client: BlockingClient, prefix: str, numbers: range, padding: int = 0) -> None:

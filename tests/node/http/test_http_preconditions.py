@@ -12,6 +12,7 @@ from allsource.node.http.app import Health, make_app
 from allsource.storage.reading import runs
 from allsource.testing.node import MemoryNode
 from tests.support.http_app import http_app
+from tests.support.server_fixtures import node_or_serve
 from tests.toy_service import ToyService
 
 EVENT = {"type": "T", "data": 1}
@@ -28,10 +29,7 @@ WRITES = {
 _names = count()
 
 
-@pytest.fixture(scope="module")
-def node(servers):
-    with servers.in_thread(partitions=2) as node:
-        yield node
+node = node_or_serve(scope="module", partitions=2)
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ from urllib.parse import quote
 import aiohttp
 import jsonschema
 import pytest
-import structlog
 from aiohttp.test_utils import TestClient, TestServer
 from openapi_spec_validator import validate
 
@@ -158,12 +157,8 @@ def is_timeout(text: str) -> bool:
 @pytest.fixture
 async def node(servers: Servers, tmp_path: Path) -> AsyncIterator[str]:
     """The address of a new node."""
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = servers.in_loop(settings_in(tmp_path, 1, partitions=32))
-    await nodes.start()
-    await nodes.ready()
-    yield f"http://127.0.0.1:{nodes.settings.nodes[0].http_port}"
-    await nodes.stop()
+    async with servers.in_loop(settings_in(tmp_path, 1, partitions=32)) as nodes:
+        yield f"http://127.0.0.1:{nodes.settings.nodes[0].http_port}"
 
 
 def same(shown: Any, answered: Any) -> bool:

@@ -18,7 +18,6 @@ import hypothesis
 import pytest
 import requests
 import schemathesis
-import structlog
 from aiohttp.test_utils import TestServer
 from hypothesis import HealthCheck, Phase
 from requests import PreparedRequest
@@ -186,15 +185,9 @@ async def test_a_node_conforms_to_its_description(
     servers: Servers, tmp_path: Path, effort: RequestCounts
 ) -> None:
     """Excludes subscriptions, which never end, and membership changes."""
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = servers.in_loop(settings_in(tmp_path, 1, durability="os"))
-    await nodes.start()
-    try:
-        await nodes.ready()
+    async with servers.in_loop(settings_in(tmp_path, 1, durability="os")) as nodes:
         url = f"http://127.0.0.1:{nodes.settings.nodes[0].http_port}"
         await asyncio.to_thread(ask_all, url, "^(?!/v1/(subscribe|cluster/))", effort)
-    finally:
-        await nodes.stop()
 
 
 def signed(request: PreparedRequest) -> PreparedRequest:

@@ -44,13 +44,8 @@ async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     roles = {"shop": grant("read", "append", "consume"), "ops": grant("ops"), "admin": grant("admin")}
     users = write_users(tmp_path / "users.yaml", *(listed(name, [one]) for name, one in roles.items()))
     settings = settings_in(tmp_path, 3)
-    nodes = Nodes(replace(settings, auth=AuthSettings(str(users))))
-    try:
-        await nodes.start()
-        await nodes.ready()
+    async with Nodes(replace(settings, auth=AuthSettings(str(users)))) as nodes:
         yield nodes
-    finally:
-        await nodes.stop()
 
 
 async def ask(nodes: Nodes, user: str, path: str, body: Any = None, node: str = "n1") -> str:

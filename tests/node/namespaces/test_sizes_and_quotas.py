@@ -15,7 +15,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.stream_names.namespaces import Namespace
 from tests.node.users import write_users
 from tests.support.namespace_sizes import counted, is_within, reported
-from tests.support.nodes import _quiet, running  # noqa: F401
+from tests.support.nodes import running
 from tests.waiting import until
 
 pytestmark = pytest.mark.long

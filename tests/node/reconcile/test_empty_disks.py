@@ -33,16 +33,11 @@ STREAMS = [streams_in(partition, 1)[0] for partition in range(8)]
 
 @asynccontextmanager
 async def three_nodes(tmp_path, **settings):
-    nodes = Nodes(replace(settings_in(tmp_path, 3, **settings), heartbeat_interval_ms=50))
-    try:
-        await nodes.start()
-        await nodes.ready()
+    async with Nodes(replace(settings_in(tmp_path, 3, **settings), heartbeat_interval_ms=50)) as nodes:
         await nodes.shows("n1", lambda view: view["map_version"])
         await append_to_all(nodes)
         async with asyncio.timeout(120):
             yield nodes
-    finally:
-        await nodes.stop()
 
 
 async def append_to_all(nodes):

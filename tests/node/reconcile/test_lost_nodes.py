@@ -91,9 +91,7 @@ async def test_a_lost_node_is_replaced_and_gets_its_share_and_the_erasures_when_
     def held(view):
         return [part["partition"] for part in view["partitions"] if "n1" in part["replicas"]]
 
-    try:
-        await nodes.start()
-        await nodes.ready()
+    async with nodes:
         await _cordon(nodes.settings, "cordon", "n1", waits=True)
         async with nodes.client("n2") as client, asyncio.timeout(120):
             for stream in streams:
@@ -125,5 +123,3 @@ async def test_a_lost_node_is_replaced_and_gets_its_share_and_the_erasures_when_
             while not recorded >= {"reassign n1", "readmit n1"}:
                 await asyncio.sleep(0.01)
                 recorded = {event.json()["what"] async for event in client.stream("$audit")}
-    finally:
-        await nodes.stop()

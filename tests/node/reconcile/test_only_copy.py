@@ -30,17 +30,12 @@ def _quick_and_quiet(monkeypatch):
 @asynccontextmanager
 async def running(directory, size):
     """A cluster with its first map and an event in every partition."""
-    nodes = Nodes(settings_in(directory, size))
-    try:
-        await nodes.start()
-        await nodes.ready()
+    async with Nodes(settings_in(directory, size)) as nodes:
         async with nodes.client() as client:
             for partition in range(CONTROL):
                 await client.append(streams_in(partition, 1)[0], [NewEvent.json("T", partition)])
         await nodes.settled()
         yield nodes
-    finally:
-        await nodes.stop()
 
 
 def member(nodes, node):

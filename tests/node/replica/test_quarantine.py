@@ -8,7 +8,6 @@ from random import Random
 from typing import Any
 
 import pytest
-import structlog
 
 from allsource.cli.app import run as main_run
 from allsource.cluster.consensus.messages import (
@@ -279,13 +278,10 @@ async def test_a_leader_names_its_successor_before_it_goes_silent() -> None:
 @pytest.mark.long
 @pytest.mark.no_background_work  # or the node would replace the replica
 async def test_a_corrupt_record_on_disk(tmp_path: Path, capsys) -> None:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 3))
     stream = streams_in(P, 1)[0]
     path, body = f"/v1/streams/{stream}/events", {"events": [{"type": "T", "data": 1}]}
-    await nodes.start()
-    try:
-        await nodes.ready()
+    async with nodes:
         for version in range(4):
             status, answer = await nodes.http("n2", path, {"expected_version": version, **body})
             assert status == 201
@@ -302,8 +298,6 @@ async def test_a_corrupt_record_on_disk(tmp_path: Path, capsys) -> None:
         status, answer = await nodes.http("n1", "/health/ready")
         assert (status, f"partition {P} is damaged here" in answer["message"]) == (503, True)
         assert (await nodes.http("n1", path, {"expected_version": 4, **body}))[0] == 201
-    finally:
-        await nodes.stop()
     assert main_run(["verify", "--data-dir", str(nodes.settings.node("n1").data_dir)]) == 1
     told = capsys.readouterr().out
     assert f"partition {P}: index {index}: log record {P}/{index} of " in told
@@ -315,7 +309,6 @@ async def test_a_corrupt_record_on_disk(tmp_path: Path, capsys) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("family", [keys.TAGS, keys.EVENTS])
 async def test_a_single_node_serves_again_only_if_it_can_repair_the_block(tmp_path, monkeypatch, family):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     monkeypatch.setattr(scrub, "AGAIN_S", 0.02)
     settings = settings_in(tmp_path, 1, durability="os")
     nodes = Nodes(replace(settings, storage=replace(settings.storage, scrub_bytes_per_s=0)))

@@ -12,7 +12,7 @@ from allsource import Client, HistoryChanged, NewEvent, RetentionPolicy, Timer, 
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.recovery import restores
 from tests.storage.postgres_proxies import Relay
-from tests.storage.postgres_server import DEADLINE_S, PostgresServer
+from tests.storage.postgres_server import DEADLINE_S
 from tests.support.cursors import STREAM, check_cursors, cursors, follow, write
 from tests.support.store_repository import StoreRepository
 
@@ -20,12 +20,6 @@ pytestmark = pytest.mark.postgres
 
 TIMEOUT = Timer("timeout", timedelta(hours=1), NewEvent.json("TimedOut"))
 _numbers = count()
-
-
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as started:
-        yield started
 
 
 @pytest.fixture
