@@ -102,7 +102,7 @@ async def streams(engine: Engine, prefix: str) -> AsyncGenerator[StreamInfo]:
     partitions at once for a short page. Long pages are read one at a time."""
     reads = [ListStreams(each, prefix, limit=_STREAMS_AT_ONCE) for each in range(engine.partition_count)]
     if engine.reads_all_partitions:
-        firsts: list[StreamsPage] = [await engine.submit(ListAllStreams(0, prefix, limit=len(reads)))]
+        firsts: list[StreamsPage] = [await engine.submit(ListAllStreams(0, prefix, limit=len(reads) + 1))]
         firsts *= len(reads)
     else:
         firsts = await gather_all(engine.submit(read._replace(limit=1)) for read in reads)

@@ -14,7 +14,6 @@ from allsource.config.schema import Limits
 from allsource.config.text_file import trimmed
 from allsource.storage.copies import continue_predecessor, ids_marker
 from allsource.storage.embedded.log_engine import LogEngine
-from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S
 from allsource.storage.files.format import STANDALONE, read_format
 from allsource.storage.interface import Storage
 from allsource.storage.migration.undated import repair_undated
@@ -22,6 +21,7 @@ from allsource.storage.model.arguments import flag
 from allsource.storage.model.errors import DirectoryInUse, InvalidRequest, StorageFault
 from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.open import check_rocksdb_can_run, open_storage
+from allsource.storage.upkeep.scheduler import DEDUPLICATION_WINDOW_S
 
 # The ids stored in a repository's data directory. No cluster or node can have them.
 _CLUSTER, _NODE = STANDALONE, STANDALONE

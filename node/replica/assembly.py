@@ -66,6 +66,7 @@ from allsource.node.replica.timers import Timers
 from allsource.node.requests.background import Background
 from allsource.node.requests.context import AppendContext
 from allsource.node.requests.faults import FaultLog
+from allsource.node.requests.internal import NodeEngine
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding, Peers
@@ -76,9 +77,9 @@ from allsource.node.requests.write.batcher import Batcher
 from allsource.node.requests.write.namespace_quota import NamespaceQuotas
 from allsource.node.requests.write.policy import AppendPolicy
 from allsource.node.requests.write.run_clock import RunClock
+from allsource.node.retention.local_logs import LocalLogs
+from allsource.node.retention.rounds import Snapshots, StoredErrors
 from allsource.node.retention.service import Retention
-from allsource.node.retention.snapshots import Snapshots
-from allsource.node.retention.stored_errors import StoredErrors
 from allsource.node.retention.suspension import Suspension
 from allsource.storage.copies import forks_due
 from allsource.storage.files.site import file_system_id
@@ -255,7 +256,8 @@ def build_member(context: ReplicaContext) -> ServingNode:
     retention, timers = _build_retention(base, suspension), _build_timers(base, suspension)
     activity = _build_activity(base, hung_disks)
     moves = MoveWatch(driver.replica, lambda: reconciler.map, inventory_watch.inventory, activity, log)
-    stored_errors, snapshots = _build_stored_errors(base), _build_snapshots(base)
+    stored_errors = StoredErrors(_local_logs(base), context.upgrades, context.log)
+    snapshots = Snapshots(_local_logs(base), base.timestamp_us, context.log)
     last_backup = LastBackup(
         storage,
         driver.replica,
@@ -471,47 +473,20 @@ def _oversized(base: _Base, watch: PlacementWatch) -> list[int]:
     return to_copy_again(inventory, node, voting, space, unused)
 
 
+def _local_logs(base: _Base) -> LocalLogs:
+    storage, steady_us = base.context.storage, base.context.clocks.steady
+    engine = NodeEngine(base.service.submit, storage.partition_count)
+    return LocalLogs(engine, storage, base.driver.replica, base.background, steady_us)
+
+
 def _build_retention(base: _Base, suspension: Suspension) -> Retention:
-    context, replica = base.context, base.driver.replica
     return Retention(
-        context.storage,
-        replica,
-        replica.core.groups,
-        base.service.submit,
+        _local_logs(base),
         suspension,
-        background=base.background,
-        steady_us=context.clocks.steady,
         earliest_us=base.earliest_us,
         timestamp_us=base.timestamp_us,
-        log=context.log,
-        users=context.users,
-    )
-
-
-def _build_stored_errors(base: _Base) -> StoredErrors:
-    context, replica = base.context, base.driver.replica
-    return StoredErrors(
-        context.storage,
-        replica,
-        replica.core.groups,
-        base.service.submit,
-        background=base.background,
-        upgrades=context.upgrades,
-        steady_us=context.clocks.steady,
-        log=context.log,
-    )
-
-
-def _build_snapshots(base: _Base) -> Snapshots:
-    context = base.context
-    return Snapshots(
-        context.storage,
-        base.driver.replica,
-        base.service.submit,
-        background=base.background,
-        steady_us=context.clocks.steady,
-        timestamp_us=base.timestamp_us,
-        log=context.log,
+        log=base.context.log,
+        users=base.context.users,
     )
 
 

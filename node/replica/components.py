@@ -21,9 +21,8 @@ from allsource.node.replica.scrub import Scrub
 from allsource.node.replica.timers import Timers
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
+from allsource.node.retention.rounds import Snapshots, StoredErrors
 from allsource.node.retention.service import Retention
-from allsource.node.retention.snapshots import Snapshots
-from allsource.node.retention.stored_errors import StoredErrors
 from allsource.storage.reading.answers import Pages
 
 if TYPE_CHECKING:  # these need rocksdict

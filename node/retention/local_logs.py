@@ -1,4 +1,4 @@
-"""Lets upkeep read this node's replicas at the pace of background work."""
+"""A node as upkeep sees it: its engine, and its replicas at the pace of background work."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -7,7 +7,8 @@ from functools import partial
 
 from allsource.cluster.shell.replica import Replica
 from allsource.node.requests.background import Background
-from allsource.storage.model.cleanup.retention_sizes import RetentionLog
+from allsource.storage.engine import Engine
+from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.upkeep.logs import Logs
 
@@ -22,10 +23,9 @@ Hosted = Mapping[int, object]
 class LocalLogs:
     """The replicas, for one kind of work."""
 
-    storage: RetentionLog
+    engine: Engine
+    storage: Storage
     replica: Replica
-    groups: Hosted
-    """A live view."""
     background: Background
     steady_us: Callable[[], int]
     rest_s: Callable[[], float] = lambda: 0
@@ -33,17 +33,23 @@ class LocalLogs:
 
     def hosted(self) -> dict[int, object]:
         """The replicas of data partitions."""
-        return {p: group for p, group in self.groups.items() if p < self.storage.partition_count}
+        return {
+            p: group for p, group in self.replica.core.groups.items() if p < self.storage.partition_count
+        }
 
     def still_hosts(self, hosted: Hosted) -> bool:
         """Whether none of these replicas was dropped."""
-        return all(self.groups.get(partition) is group for partition, group in hosted.items())
+        return all(self.replica.core.groups.get(partition) is group for partition, group in hosted.items())
 
     def of(self, hosted: Hosted) -> Logs:
         """What these replicas have committed. A read raises `Unavailable` once one of them is dropped."""
         self._check(hosted)
         bounds = {partition: self.replica.commit_index(partition) for partition in hosted}
         return Logs(self.storage, bounds, partial(self._pause, hosted), self.background)
+
+    def led(self) -> Logs:
+        """`of` the replicas that are leaders."""
+        return self.of({p: group for p, group in self.hosted().items() if self.replica.is_leader(p)})
 
     async def _pause(self, hosted: Hosted) -> None:
         if self.steady_us() >= self._slice_ends_us:

@@ -2,12 +2,19 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.node.observe.log_backoff import LogBackoff
-from allsource.storage.model.cleanup.retention_sizes import RetentionLog
+from allsource.node.requests.upgrade_gate import UpgradeGate
+from allsource.node.retention.local_logs import LocalLogs
+from allsource.storage.engine import Paced
+from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES
 from allsource.storage.model.errors import AllsourceError, Unavailable
+from allsource.storage.model.partition import deletions_stream
+from allsource.storage.upkeep.snapshots import SnapshotRemoval
+from allsource.storage.upkeep.stored_errors import ErrorRemoval
 
 PAUSE_US = 2_000_000
 """The shortest pause between two rounds. After a long round, the pause is `_PAUSE_FACTOR` times as long."""
@@ -19,16 +26,13 @@ _PAUSE_FACTOR = 9
 class Rounds:
     """Repeats the `_round` of a subclass. `subject` is what that removes."""
 
-    def __init__(
-        self, subject: str, storage: RetentionLog, steady_us: Callable[[], int], log: FilteringBoundLogger
-    ) -> None:
-        self._subject = subject
-        self._storage = storage
-        self._steady_us = steady_us
-        self._log = log
-        self._failures = LogBackoff(steady_us)
+    def __init__(self, subject: str, local: LocalLogs, log: FilteringBoundLogger) -> None:
+        self._subject, self._local, self._log = subject, local, log
+        self._storage, self._steady_us = local.storage, local.steady_us
+        self._engine = Paced(local.engine, partial(asyncio.sleep, 0))  # the service may respond at once
+        self._failures = LogBackoff(local.steady_us)
         self._task: asyncio.Task[None] | None = None
-        self._ended_us, self._took_us = steady_us(), 0
+        self._ended_us, self._took_us = local.steady_us(), 0
 
     def poll(self) -> None:
         """Start a round if one is due."""
@@ -59,3 +63,49 @@ class Rounds:
         except Exception:
             self._log.exception(f"the removal of {self._subject} failed")
         self._ended_us = self._steady_us()
+
+
+class StoredErrors(Rounds):
+    """Runs `upkeep.stored_errors` for the partitions that this node leads."""
+
+    def __init__(self, local: LocalLogs, upgrades: UpgradeGate, log: FilteringBoundLogger) -> None:
+        super().__init__("stored errors", local, log)
+        self._refusal = partial(upgrades.refusal, FORMAT_WITH_ARCHIVES, "erasing a group's stored errors")
+        self._removal, self._lock = ErrorRemoval(), asyncio.Lock()
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the cluster cannot remove errors now, because a member cannot store log format 5."""
+        return self._refusal() is not None
+
+    async def remove_now(self, *, is_thorough: bool = True) -> bool:
+        """See `ErrorRemoval.remove`."""
+        async with self._lock:
+            return await self._removal.remove(self._engine, self._local.led(), is_thorough=is_thorough)
+
+    async def _round(self) -> bool:
+        return not await self.remove_now(is_thorough=False)
+
+
+class Snapshots(Rounds):
+    """Runs `upkeep.snapshots`. In the background, it follows the deletion records of the partitions that
+    this node leads."""
+
+    def __init__(
+        self, local: LocalLogs, timestamp_us: Callable[[], int], log: FilteringBoundLogger
+    ) -> None:
+        super().__init__("snapshots", local, log)
+        self._removal, self._timestamp_us = SnapshotRemoval(), timestamp_us
+
+    async def remove_now(self) -> None:
+        """Check all partitions, so that a change of leaders leaves none out, and wait for the commits."""
+        await self._removal.check_all(self._engine)
+
+    async def _round(self) -> bool:
+        storage, logs, heads = self._storage, self._local.led(), {}
+        for partition in logs.partitions if storage.has_deletions else ():
+            records = deletions_stream(partition, storage.partition_count)
+            if head := await logs.read(storage.head, partition, records):
+                heads[records] = head.version
+        await self._removal.check_new(self._engine, heads, self._timestamp_us())
+        return True

@@ -12,27 +12,23 @@ Until the first policy is set, a node with a replica of the policies' partition 
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import (
-    MarkState,
     PartitionPage,
-    ReadMark,
     ReadPartition,
 )
-from allsource.cluster.shell.replica import Replica
 from allsource.node.admission.users import Users
 from allsource.node.observe.log_backoff import LogBackoff
-from allsource.node.requests.background import Background
-from allsource.node.requests.internal import NodeEngine, SubmitSystem, call
 from allsource.node.retention.groups import default_prefixes
 from allsource.node.retention.local_logs import SLICE_US, Hosted, LocalLogs
 from allsource.node.retention.suspension import Suspension
 from allsource.storage.concurrency.tasks import gather_all
-from allsource.storage.interface import Storage
+from allsource.storage.engine import mark
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.retention_plan import Effect as Effect
 from allsource.storage.model.cleanup.retention_plan import (
@@ -93,42 +89,32 @@ class Retention:
 
     def __init__(
         self,
-        storage: Storage,
-        replica: Replica,
-        hosted: Hosted,
-        submit: SubmitSystem,
+        local: LocalLogs,
         suspension: Suspension,
         *,
-        background: Background,
-        steady_us: Callable[[], int],
         earliest_us: Callable[[], int],
         timestamp_us: Callable[[], int],
         log: FilteringBoundLogger,
         users: Callable[[], Users],
     ) -> None:
-        """`hosted` is a live view of the Raft groups on this node. Rounds use `earliest_us`, a time that
-        has certainly passed, or 0. A preview uses `timestamp_us`, the time of a new event, so that a slow
-        clock hides nothing."""
-        self._storage = storage
-        self._replica = replica
-        self._hosted = hosted
-        self._submit, self._suspension = submit, suspension
-        self._background = background
-        self._steady_us = steady_us
+        """Rounds use `earliest_us`, a time that has certainly passed, or 0. A preview uses `timestamp_us`,
+        the time of a new event, so that a slow clock hides nothing."""
+        engine, storage, replica, background = local.engine, local.storage, local.replica, local.background
+        self._local, self._suspension = replace(local, rest_s=self._rest_s), suspension
+        self._storage, self._replica, self._background = storage, replica, background
+        self._hosted, self._steady_us = replica.core.groups, local.steady_us
         self._earliest_us = earliest_us
         self._timestamp_us = timestamp_us
         self._log = log
-        self._local = LocalLogs(storage, replica, hosted, background, steady_us, self._rest_s)
-        engine = NodeEngine(submit, storage.partition_count)
         self._new_holders = partial(Holders, engine, lambda group: default_prefixes(users(), group))
-        ends = Logs(
-            storage, dict.fromkeys(range(engine.partition_count), NUMBER_MAX), background.turn, background
+        bounds = dict.fromkeys(range(engine.partition_count), NUMBER_MAX)
+        truncate = LogTruncation(
+            engine, Logs(storage, bounds, background.turn, background), replica.is_leader
         )
-        truncate = LogTruncation(engine, ends, replica.is_leader)
         self._expiry = Expiry(
             self._new_holders(), self._in_effect, truncate, may_truncate=replica.is_leader
         )
-        self._failures = LogBackoff(steady_us)
+        self._failures = LogBackoff(local.steady_us)
         self._planner = RetentionPlanner(storage, (), background)
         self._cached_groups: Hosted = {}
         """The Raft groups whose logs the planner may have read."""
@@ -147,7 +133,7 @@ class Retention:
         """The number of callers that wait for a round. A round does not rest while there are any."""
         self._task: asyncio.Task[None] | None = None
         self._next_start_us = 0
-        self._round_at = steady_us() + (0 if storage.get_meta(RESTORED) else IDLE_PAUSE_US)
+        self._round_at = local.steady_us() + (0 if storage.get_meta(RESTORED) else IDLE_PAUSE_US)
         self._seen_commit = 0
         """The commit index of the policies' partition at the last poll."""
         self._started_version = 0
@@ -335,17 +321,15 @@ class Retention:
 
     async def _current(self, hosted: Hosted, names: Iterable[str]) -> dict[int, object]:
         """Those replicas that soon have their leader's events, and its positions of these groups."""
+        engine = self._local.engine
 
         async def is_current(partition: int) -> bool:
             try:
-                page = await call(self._submit, ReadPartition(partition, NUMBER_MAX, 1), PartitionPage)
-                marks = [
-                    await call(self._submit, ReadMark(partition, mark_of_group(name)), MarkState)
-                    for name in names
-                ]
+                page: PartitionPage = await engine.submit(ReadPartition(partition, NUMBER_MAX, 1))
+                marks = [await mark(engine, partition, mark_of_group(name)) for name in names]
             except Unavailable:
                 return False
-            moved = max((unstamped(mark.index)[0] for mark in marks), default=0)
+            moved = max((unstamped(each.index)[0] for each in marks), default=0)
             last, deadline = page.last_position, self._steady_us() + CATCH_UP_US
             while self._hosted.get(partition) is hosted[partition] and self._steady_us() < deadline:
                 find = self._storage.index_of_position

@@ -48,13 +48,11 @@ from allsource.storage import engine as engines
 from allsource.storage.concurrency.tasks import gather_all
 from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.local_engine import LocalEngine
-from allsource.storage.embedded.scavenging import (
-    ScavengeResult,
-)
 from allsource.storage.model import queries
 from allsource.storage.model.answers import (
     AppendResult,
     PartitionStats,
+    ScavengeResult,
     StreamAppend,
     StreamInfo,
 )

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from allsource.config.schema import Limits
 from allsource.repository.api import EventStreamRepository
-from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S
 from allsource.storage.local_stores import DirectoryEngine, memory_engine
 from allsource.storage.postgres.engine import PostgresEngine, system_us
+from allsource.storage.upkeep.scheduler import DEDUPLICATION_WINDOW_S
 
 
 class InMemoryEventStreamRepository(EventStreamRepository):

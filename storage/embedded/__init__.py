@@ -5,7 +5,7 @@ Modules
     paging        its reads of several pages
     feed          the source of its subscriptions
     log_engine    `LogEngine`, on top of a `Storage`
-    scavenging    when and how an engine applies retention policies and removes deleted data
+    scavenging    how that engine applies retention policies and removes deleted data
     firing        fires timers while an engine is open
     append_order  keeps appends in the order of their calls while a large one is compressed
     log_writer    stores the appends of one loop iteration with one write

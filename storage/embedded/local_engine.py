@@ -21,15 +21,10 @@ from allsource.config.schema import Limits
 from allsource.storage.embedded import paging
 from allsource.storage.embedded.feed import AppendNotifier, LocalFeed
 from allsource.storage.embedded.firing import TimerFiring
-from allsource.storage.embedded.scavenging import (
-    DEDUPLICATION_WINDOW_S,
-    Run,
-    ScavengeResult,
-    ScavengeScheduler,
-)
 from allsource.storage.engine import Paced
 from allsource.storage.model.answers import (
     AppendResult,
+    ScavengeResult,
     StreamInfo,
     parse_token,
 )
@@ -54,6 +49,7 @@ from allsource.storage.model.clock import (
     too_far_ahead,
     with_after,
 )
+from allsource.storage.model.deletion.erasure_receipt import ErasedTimers
 from allsource.storage.model.deletion.retention import (
     RESUMED,
     SUSPENDED,
@@ -99,10 +95,10 @@ from allsource.storage.model.requests import ListAllStreams, ListStreams, LogRea
 from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.ordered_reader import merged_partitions
 from allsource.storage.reading.timers import QueuePage
+from allsource.storage.upkeep.scavenging import Scavenging
+from allsource.storage.upkeep.scheduler import DEDUPLICATION_WINDOW_S, Run, ScavengeScheduler
 from allsource.storage.upkeep.snapshots import (
-    SnapshotRemoval,
     check_stream,
-    deletion_streams,
     may_have_snapshots,
 )
 
@@ -154,7 +150,7 @@ class LocalEngine(ABC):
         """An engine that scavenges opens and closes it together with the store."""
         self._firing = TimerFiring(self._due_timers, self._fire, self._timer_time_us, self._is_suspended)
         """Likewise for an engine that fires timers."""
-        self._snapshot_removal = SnapshotRemoval()
+        self._scavenging: Scavenging
 
     @abstractmethod
     async def __aenter__(self) -> Self:
@@ -447,19 +443,16 @@ class LocalEngine(ABC):
         """Apply the retention policies, and remove all deleted data from the store's files."""
         return await self._scavenger.run()
 
-    @abstractmethod
-    async def _scavenge(self, run: Run) -> ScavengeResult:
-        """Truncate what the policies say, and remove what deletions have left behind."""
+    async def confirmed_deletions(self) -> int:
+        """See `Scavenging.confirmed_deletions`."""
+        return await self._scavenging.confirmed_deletions()
 
-    async def _remove_snapshots(self, run: Run, progress: bytes) -> bytes:
-        """The part of a scavenging run that removes snapshots. The engine stores the `progress`."""
-        engine, removal = Paced(self, run.pause), self._snapshot_removal
-        removal.resume(progress)
-        if run.is_thorough:
-            await removal.check_all(engine)
-        else:
-            await removal.check_new(engine, await deletion_streams(engine), run.now_us)
-        return removal.progress
+    async def remaining_timers(self) -> ErasedTimers:
+        """See `Scavenging.remaining_timers`."""
+        return await self._scavenging.remaining_timers()
+
+    async def _scavenge(self, run: Run) -> ScavengeResult:
+        return await self._scavenging.run(run)
 
     def has_inherited_policies(self) -> bool:
         """Whether the policies came with the checkpoint from which this store was opened, without a

@@ -25,23 +25,17 @@ from allsource.config.schema import Limits
 from allsource.storage.concurrency.event_loop import has_other_work
 from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.copies import forks_due, has_timers, is_retention_waiting
-from allsource.storage.embedded import confirmation
 from allsource.storage.embedded.append_order import AppendOrder, PartitionTurns
 from allsource.storage.embedded.feed import PASSED_OVER_S, AppendNotifier, require_history
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.local_engine import LocalEngine, ValidAppend
 from allsource.storage.embedded.log_writer import LogWriter
-from allsource.storage.embedded.scavenging import (
-    DEDUPLICATION_WINDOW_S,
-    LogScavenging,
-    Run,
-    ScavengedStore,
-    ScavengeResult,
-)
+from allsource.storage.embedded.scavenging import LogScavenging
 from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.answers import (
     AppendResult,
+    ScavengeResult,
     StreamInfo,
 )
 from allsource.storage.model.appends.append import (
@@ -68,7 +62,6 @@ from allsource.storage.model.chunks import (
     PackedEvent,
     compress_chunks,
 )
-from allsource.storage.model.deletion.erasure_receipt import ErasedTimers
 from allsource.storage.model.deletion.retention import SUSPENSION_IN_PYTHON
 from allsource.storage.model.deletion.views import head_of, state_at
 from allsource.storage.model.entry import Configuration, NewAppend
@@ -127,6 +120,7 @@ from allsource.storage.reading.timers import (
     TimerQueue,
     timers_at,
 )
+from allsource.storage.upkeep.scheduler import DEDUPLICATION_WINDOW_S, Run
 
 LARGE_APPEND_BYTES = 128 << 10
 """From this size, an append is prepared in steps."""
@@ -197,7 +191,6 @@ class LogEngine(LocalEngine):
         self._new_events: dict[int, AppendNotifier] = defaultdict(AppendNotifier)
         """By partition."""
         self._reader: Pages
-        self._scavenging: LogScavenging
         self._queues: dict[int, TimerQueue] = {}
         self._next_due_us: dict[int, int] = {}
         """By partition, when its queue of timers must be read next."""
@@ -229,13 +222,7 @@ class LogEngine(LocalEngine):
             lambda partition: self._new_events[partition].notify(),
         )
         self._scavenging = LogScavenging(
-            ScavengedStore(
-                lambda: self._still(storage),
-                self._durable_end,
-                self,
-                self._policies,
-                self._remove_snapshots,
-            )
+            self, self._policies, lambda: self._still(storage), self._durable_end
         )
         self._queues = {each: TimerQueue(storage, each) for each in range(storage.partition_count)}
         self._next_due_us = dict.fromkeys(self._queues, 0) if storage.has_format_4 else {}
@@ -553,17 +540,6 @@ class LogEngine(LocalEngine):
         if result.removed_bytes:
             self._reader = self._new_reader()  # its caches may hold the removed data
         return result
-
-    async def scavenge(self) -> ScavengeResult:
-        return await confirmation.confirming(self, lambda: self._storage, super().scavenge)
-
-    async def confirmed_deletions(self) -> int:
-        """How many deletions had happened when the last complete scavenge began (rule 143)."""
-        return confirmation.confirmed_deletions(self._storage)
-
-    async def remaining_timers(self) -> ErasedTimers:
-        """The timers that have kept the last complete scavenge from confirming the erasures."""
-        return confirmation.remaining_timers(self._storage)
 
     def has_inherited_policies(self) -> bool:
         partition = partition_of(POLICY_STREAM, self.partition_count)

@@ -36,7 +36,6 @@ from allsource.config.schema import Limits
 from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.feed import require_history
 from allsource.storage.embedded.local_engine import LocalEngine
-from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.model.answers import AppendResult, StreamInfo
 from allsource.storage.model.appends.append import (
     AppendRequest,
@@ -109,13 +108,14 @@ from allsource.storage.postgres.reading import (
     prepared,
 )
 from allsource.storage.postgres.restores import Restore, is_retention_waiting, on_same_tables
-from allsource.storage.postgres.scavenging import MAY_SCAVENGE, Scavenging
+from allsource.storage.postgres.scavenging import MAY_SCAVENGE, TableScavenging
 from allsource.storage.postgres.searching import search_all
 from allsource.storage.postgres.server_clock import ServerClock
 from allsource.storage.postgres.stored_ids import ids_page
 from allsource.storage.postgres.tables import labelled_events_of
 from allsource.storage.postgres.target import parse_target
 from allsource.storage.reading.timers import NEVER, QueuePage
+from allsource.storage.upkeep.scheduler import DEDUPLICATION_WINDOW_S
 
 TRIES = 5
 RETRY_AFTER_S = 0.01
@@ -203,17 +203,10 @@ class PostgresEngine(LocalEngine):
             only_reads=self._only_reads,
         )
         self.freshness = Freshness(self._pool, self.target)
-        self._scavenging = Scavenging(
-            self,
-            self._pool,
-            self.target,
-            self._policies,
-            self._transact,
-            clock_us,
-            self._appends.notify,
-            self._remove_snapshots,
+        self._scavenging = scavenging = TableScavenging(
+            self, self._policies, self._pool, self.target, self._transact, clock_us, self._appends.notify
         )
-        self._scavenger.turn = self._scavenging.turn
+        self._scavenger.turn = scavenging.turn
         self._firing_lease: Lease | None = None
         """None for a role that may not write `meta`."""
         self._histories_without_wait: Histories | None = None
@@ -429,9 +422,6 @@ class PostgresEngine(LocalEngine):
                     yield QueuePage([], "", now_us)
 
     # -- scavenging
-
-    async def _scavenge(self, run: Run) -> ScavengeResult:
-        return await self._scavenging.run(run)
 
     async def _policies(self) -> Policies:
         await self._verify_clock()  # a run reads the time next

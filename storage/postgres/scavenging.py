@@ -1,4 +1,4 @@
-"""One scavenging run of a repository: retention, derived data, forgetting ids, and purging the files.
+"""How the PostgreSQL engine scavenges: it plans retention, forgets ids, and purges the files.
 
 Any number of processes may run it at once. A truncation is skipped, under its partition's lock, if another
 process has made it, or if a consumer group may need the events again. A background run holds a lease
@@ -14,12 +14,9 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-import msgspec
-
 from allsource.config.schema import Limits
-from allsource.storage.embedded import scavenging
-from allsource.storage.embedded.scavenging import Run, ScavengeResult
 from allsource.storage.engine import Asking, Engine, Paced
+from allsource.storage.model.answers import ScavengeResult
 from allsource.storage.model.appends.append import check_append, deletion_request
 from allsource.storage.model.cleanup.retention_plan import (
     Expired,
@@ -32,7 +29,6 @@ from allsource.storage.model.cleanup.retention_plan import (
     slowest_follower,
 )
 from allsource.storage.model.deletion.deletions import DeletionState, expiry
-from allsource.storage.model.deletion.erasure_receipt import ErasedTimers, summarized
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import new_event_id
@@ -50,9 +46,11 @@ from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.reading import LAST_POSITION
 from allsource.storage.postgres.stored_errors import UNPURGED, StoredErrors
 from allsource.storage.postgres.target import Target
+from allsource.storage.upkeep import scheduler
 from allsource.storage.upkeep.holders import Groups, Holders, Positions
 from allsource.storage.upkeep.retention import Expiry, Pass, Signal, Steps
-from allsource.storage.upkeep.snapshots import PROGRESS_KEY
+from allsource.storage.upkeep.scavenging import Scavenging
+from allsource.storage.upkeep.scheduler import Run
 
 TRUNCATED_AT_ONCE = 20_000
 """The most events that retention deletes in one transaction, which holds the partition's lock."""
@@ -77,12 +75,8 @@ _RECORDS = """
            (SELECT value FROM meta WHERE name = 'purged')
 """
 """How many deletion records were ever stored, and how many of them are purged."""
-_CHECKED = f"SELECT coalesce((SELECT value FROM meta WHERE name = '{PROGRESS_KEY}'), '')"
-_STORE = "INSERT INTO meta VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
-_UNPURGED_ERRORS = f"SELECT (SELECT value FROM meta WHERE name = '{UNPURGED}')"
 _ERRORS_PURGED = f"DELETE FROM meta WHERE name = '{UNPURGED}' AND value = $1"
 _TABLE_SIZE = "SELECT pg_total_relation_size('events')"
-_CONFIRMED, _ERASED_TIMERS = "confirmed", "erased-timers"
 _GET_META = "SELECT (SELECT value FROM meta WHERE name = $1)"
 _SET_META = "INSERT INTO meta VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
 
@@ -91,18 +85,6 @@ async def unpurged(fetch: Fetch) -> int:
     """How many deletions have happened since the last purge."""
     ((records, purged),) = await fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
     return int(records) - int(purged or 0)
-
-
-async def confirmed_deletions(fetch: Fetch) -> int:
-    """How many deletions had happened when the last complete scavenge began (rule 143)."""
-    ((confirmed,),) = await fetch(_GET_META, _CONFIRMED)
-    return int(confirmed or 0)
-
-
-async def remaining_timers(fetch: Fetch) -> ErasedTimers:
-    """The timers that have kept the last complete scavenge from confirming the erasures."""
-    ((found,),) = await fetch(_GET_META, _ERASED_TIMERS)
-    return msgspec.json.decode(found, type=ErasedTimers) if found else ErasedTimers()
 
 
 async def preview(engine: Engine, fetch: Fetch, policies: Policies, now_us: int) -> list[Expired]:
@@ -117,30 +99,24 @@ async def preview(engine: Engine, fetch: Fetch, policies: Policies, now_us: int)
     return list(by_stream.values())
 
 
-class Scavenging:
-    """The scavenging function of a repository (`embedded.scavenging`)."""
+class TableScavenging(Scavenging):
+    """Scavenges the tables of one schema."""
 
     def __init__(
         self,
         engine: Engine,
+        policies: Callable[[], Awaitable[Policies]],
         pool: Pool,
         target: Target,
-        policies: Callable[[], Awaitable[Policies]],
         transact: Callable[[Callable[[Any], Awaitable[int]]], Awaitable[int]],
         clock_us: Callable[[], int],
         notify: Callable[[], None],
-        remove_snapshots: Callable[[Run, bytes], Awaitable[bytes]],
     ) -> None:
         """`transact` runs an append's transaction, and `notify` wakes the subscriptions after one."""
-        self._engine, self._holders = engine, Holders(engine)
-        self._pool = pool
-        self._target = target
-        self._policies = policies
-        self._transact = transact
-        self._clock_us = clock_us
-        self._notify = notify
-        self._remove_snapshots = remove_snapshots
-        self._planner = Planner(pool.fetch, self._holders)
+        super().__init__(engine, policies)
+        self._pool, self._target = pool, target
+        self._transact, self._clock_us, self._notify = transact, clock_us, notify
+        self._planner = Planner(pool.fetch, self.holders)
         self._errors = StoredErrors(pool)
         self._events = self._idle_intervals = 0
         self._lease = Lease(pool.fetch, "scavenging")
@@ -155,7 +131,7 @@ class Scavenging:
 
         def is_due(last: Turn, age_s: float) -> bool:
             """The last holder goes first, because it has the sizes and the checked errors in memory."""
-            wait_s = scavenging.INTERVAL_S * (0.5 if is_early else intervals + 0.5)
+            wait_s = scheduler.INTERVAL_S * (0.5 if is_early else intervals + 0.5)
             return not last.is_finished or last.holder == self._lease.holder or age_s >= wait_s
 
         try:
@@ -179,72 +155,55 @@ class Scavenging:
 
     async def run(self, run: Run) -> ScavengeResult:
         """Raises `Overloaded`, `Unavailable`, `DiskFull` or `StorageFault`."""
-        try:
-            if run.is_thorough:
-                return await self._run_and_confirm(run)
-            if not self._has_turn:
-                return await self._run(run, None)
-            return await self._run_with_lease(run)
-        except connection_errors() as error:
-            raise explain(error, self._target) from error
 
-    async def _run_and_confirm(self, run: Run) -> ScavengeResult:
-        """The purge covers later deletions too, but the run may have missed what derives from them."""
-        ((records, _),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
-        is_confirmed = records <= await confirmed_deletions(self._pool.fetch)
-        left = (
-            ErasedTimers()
-            if is_confirmed
-            else await summarized(timers.erased_timers(self._pool.fetch, PARTITION_COUNT))
-        )
-        result = await self._run(run, None)
-        if records > await confirmed_deletions(self._pool.fetch):
-            await self._pool.fetch(_SET_META, _ERASED_TIMERS, msgspec.json.encode(left))
-            if not left.total:
-                await self._pool.fetch(_SET_META, _CONFIRMED, b"%d" % records)
-        return result
-
-    async def _run_with_lease(self, run: Run) -> ScavengeResult:
-        """Finish an interrupted run, and then make a complete one."""
-
-        async def pause() -> None:
+        async def renewing() -> None:
             await run.pause()
             self._lease.progress = self._planner.progress
             if not await self._lease.renew():
                 raise _Replaced
 
-        renewing, start = run._replace(pause=pause), self._lease.progress
+        has_lease = self._has_turn and not run.is_thorough
         try:
-            rest = (await self._run(renewing, start)).expired_events if start else 0
-            return ScavengeResult(rest + (await self._run(renewing, None)).expired_events, 0)
+            return await super().run(run._replace(pause=renewing) if has_lease else run)
+        except connection_errors() as error:
+            raise explain(error, self._target) from error
         finally:
-            self._lease.progress = self._planner.progress
+            if has_lease:
+                self._lease.progress = self._planner.progress
 
-    async def _run(self, run: Run, start: Progress | None) -> ScavengeResult:
-        expired = await self._expire(run, start)
-        ((checked,),) = await self._pool.fetch(_CHECKED)
-        if (progress := await self._remove_snapshots(run, checked)) != checked:
-            await self._pool.fetch(_STORE, PROGRESS_KEY, progress)
+    async def stored(self, key: str) -> bytes:
+        ((value,),) = await self._pool.fetch(_GET_META, key)
+        return value or b""
+
+    async def store(self, key: str, value: bytes, *, syncs: bool = True) -> None:
+        await self._pool.fetch(_SET_META, key, value)
+
+    def interrupted_at(self) -> Progress | None:
+        return self._lease.progress if self._has_turn else None
+
+    def erased_timers(self) -> AsyncIterator[tuple[str, str]]:
+        return timers.erased_timers(self._pool.fetch, PARTITION_COUNT)
+
+    async def purge(self, run: Run) -> int:
         ((records, purged),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
-        await self._errors.remove(Paced(self._engine, run.pause), records, is_thorough=run.is_thorough)
+        await self._errors.remove(Paced(self.engine, run.pause), records, is_thorough=run.is_thorough)
         forget = partial(deleting.forget, until_us=run.forget_until_us, now_us=run.now_us)
         while records and await self._pool.transaction(forget) == deleting.FORGOTTEN_AT_ONCE:
             await run.pause()
         if not run.is_thorough:
-            return ScavengeResult(expired, 0)
-        ((errors,),) = await self._pool.fetch(_UNPURGED_ERRORS)
-        if records == int(purged or 0) and errors is None:
-            return ScavengeResult(expired, 0)
+            return 0
+        errors = await self.stored(UNPURGED)
+        if records == int(purged or 0) and not errors:
+            return 0
         ((before,),) = await self._pool.fetch(_TABLE_SIZE)
         await self._pool.without_time_limit(self._purge)
-        await self._pool.fetch(_STORE, "purged", b"%d" % records)
+        await self.store("purged", b"%d" % records)
         await self._pool.fetch(_ERRORS_PURGED, errors)
         ((after,),) = await self._pool.fetch(_TABLE_SIZE)
-        return ScavengeResult(expired, max(0, before - after))
+        return max(0, before - after)
 
-    async def _expire(self, run: Run, start: Progress | None) -> int:
-        """Apply the retention policies, and return how many events they deleted."""
-        applying = Expiry(self._holders, self._policies, partial(self._truncate_in_steps, run), at_once=1)
+    async def expire(self, run: Run, start: Progress | None) -> int:
+        applying = Expiry(self.holders, self.policies, partial(self._truncate_in_steps, run), at_once=1)
         for _ in range(_ROUNDS_MAX):
             with suppress(Overtaken):
                 groups: Positions = {}

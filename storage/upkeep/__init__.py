@@ -1,6 +1,8 @@
 """upkeep: the background work of every store, written once over `storage.engine`.
 
 Modules
+    scheduler        when an engine without a node scavenges
+    scavenging       the steps of one such run
     holders          who holds expired events back: groups, their parked events, and followers
     retention        confirms and commits the truncations that a planner has found
     stored_errors    erases from a log the errors that groups have stored about removed events

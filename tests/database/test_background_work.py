@@ -8,10 +8,10 @@ import asyncpg
 import pytest
 
 from allsource import NewEvent, RetentionPolicy, StorageFault
-from allsource.storage.embedded.scavenging import ScavengeScheduler
 from allsource.storage.postgres import leases, scavenging
 from allsource.storage.postgres.leases import Lease
 from allsource.storage.postgres.target import parse_target
+from allsource.storage.upkeep.scheduler import ScavengeScheduler
 from tests.storage.postgres_proxies import pgbouncer
 from tests.storage.timer_contract import after_firing, timer
 from tests.support.postgres import sql
@@ -31,7 +31,7 @@ async def stores(own_url, few_partitions, monkeypatch):
     monkeypatch.setattr(leases, "RENEW_S", 0)
     monkeypatch.setattr(leases, "_RELEASE_S", 3600)
     monkeypatch.setattr(scavenging, "STREAMS_AT_ONCE", 2)
-    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 3600)
+    monkeypatch.setattr("allsource.storage.upkeep.scheduler.INTERVAL_S", 3600)
     async with (
         StoreRepository(own_url, maintains=False) as one,
         StoreRepository(own_url, maintains=False) as other,
@@ -149,13 +149,13 @@ async def test_retention_continues_after_a_suspended_process_and_then_begins_aga
     await other._scavenger.run_if_due()
     assert not any([await is_truncated(one, stream) for stream in ORDERS])
 
-    truncated, truncate = [], scavenging.Scavenging._truncate
+    truncated, truncate = [], scavenging.TableScavenging._truncate
 
     async def noted(self, partition, stream, *more):
         truncated.append(stream)
         return await truncate(self, partition, stream, *more)
 
-    monkeypatch.setattr(scavenging.Scavenging, "_truncate", noted)
+    monkeypatch.setattr(scavenging.TableScavenging, "_truncate", noted)
     monkeypatch.setattr(leases, "EXPIRES_S", 0)
     await other._scavenger.run_if_due()
     assert truncated == ORDERS[4:] + ORDERS[:4]  # the first process had reported two pages
@@ -167,14 +167,14 @@ async def test_retention_continues_after_a_suspended_process_and_then_begins_aga
 
 async def test_a_stream_that_cannot_be_truncated_does_not_hold_up_the_others(stores, monkeypatch):
     await fill(stores[0], RetentionPolicy("order-", max_count=1))
-    truncate = scavenging.Scavenging._truncate
+    truncate = scavenging.TableScavenging._truncate
 
     async def failing(self, partition, stream, *more):
         if stream == ORDERS[3]:
             raise StorageFault("injected")
         return await truncate(self, partition, stream, *more)
 
-    monkeypatch.setattr(scavenging.Scavenging, "_truncate", failing)
+    monkeypatch.setattr(scavenging.TableScavenging, "_truncate", failing)
     for store in stores:
         with pytest.raises(StorageFault, match="injected"):
             await store._scavenger.run_if_due()
@@ -188,6 +188,6 @@ async def test_another_process_runs_retention_once_the_last_one_has_missed_its_t
     await one.append(ORDERS[0], NewEvent.json("T"))
     await other._scavenger.run_if_due()
     assert not await is_truncated(one, ORDERS[0])
-    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0)
+    monkeypatch.setattr("allsource.storage.upkeep.scheduler.INTERVAL_S", 0)
     await other._scavenger.run_if_due()
     assert await is_truncated(one, ORDERS[0])

@@ -37,7 +37,7 @@ async def test_a_stored_time_in_the_future_stays_in_its_partition(postgres_url):
 
 
 async def test_a_new_client_applies_retention_before_the_first_interval(postgres_url, monkeypatch):
-    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", DEADLINE_S + 1)
+    monkeypatch.setattr("allsource.storage.upkeep.scheduler.INTERVAL_S", DEADLINE_S + 1)
     async with StoreRepository(postgres_url, maintains=False) as store:
         await store.append("log-1", [NewEvent.json("Line") for _ in range(50)])
         await store.set_retention([RetentionPolicy("log-", max_count=1)])

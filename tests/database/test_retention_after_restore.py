@@ -17,7 +17,7 @@ def keeping(count):
 @pytest.fixture
 async def restore(postgres_server, own_url, few_partitions, monkeypatch):
     """The store has five events, of which four have expired."""
-    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 3600)
+    monkeypatch.setattr("allsource.storage.upkeep.scheduler.INTERVAL_S", 3600)
     async with Client(own_url, timeout_s=60) as client:
         await client.append("s", [NewEvent.json("T") for _ in range(5)])
         await client.set_retention(keeping(1))

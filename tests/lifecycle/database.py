@@ -72,7 +72,7 @@ def adjust_databases(patches: pytest.MonkeyPatch, clocks: Clocks) -> None:
     for module in (commands, engine):
         patches.setattr(module, "time_ns", lambda: clocks.now_us() * 1000)
     patches.setattr("allsource.storage.embedded.firing.POLL_S", 0.1)
-    patches.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.1)
+    patches.setattr("allsource.storage.upkeep.scheduler.INTERVAL_S", 0.1)
 
 
 @steps.step(3)

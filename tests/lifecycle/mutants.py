@@ -30,7 +30,7 @@ MUTANTS = {
         "mailer has not handled",
     ),
     "stored-errors-stay": Mutant(
-        "node.retention.stored_errors.StoredErrors.remove_now",
+        "node.retention.rounds.StoredErrors.remove_now",
         AsyncMock(),
         "start_member('mailer', 'logs'); start_member('totals', 'logs'); break_handler('mailer', 'log-1');"
         " break_handler('totals', 'log-2'); delete('log-1', False); scavenge(); erase('log-2', 0)",

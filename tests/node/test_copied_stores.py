@@ -156,7 +156,7 @@ async def test_the_command_suspends_a_disk_snapshot(opened, tmp_path):
 @alone
 @pytest.mark.parametrize("end", ["time", "new policy"])
 async def test_after_a_reboot_timers_fire_and_retention_waits_for_a_while(opened, reboot, monkeypatch, end):
-    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.01)
+    monkeypatch.setattr("allsource.storage.upkeep.scheduler.INTERVAL_S", 0.01)
     monkeypatch.setattr("allsource.node.retention.service.PAUSE_US", 10_000)
     monkeypatch.setattr("allsource.node.retention.service.ROUND_INTERVAL_US", 10_000)
     refusals = []

@@ -11,8 +11,8 @@ from allsource.eventsourcing import AllsourceFactory
 from allsource.eventsourcing.context import BoundedContext
 from allsource.eventsourcing.library import InfrastructureFactoryError, ProgrammingError
 from allsource.eventsourcing.subscription import NotificationFetcher
-from allsource.storage.embedded import scavenging
 from allsource.storage.model.errors import EventsDeleted
+from allsource.storage.upkeep import scheduler
 from allsource.testing.node import MemoryNode
 from tests.pyeventsourcing.events import stored, tracking
 from tests.waiting import DEADLINE_S
@@ -23,7 +23,7 @@ RETIRED = 10**18 - 1
 
 @pytest.fixture(params=["memory", "cluster", pytest.param("postgres", marks=pytest.mark.postgres)])
 def address(request, monkeypatch):
-    monkeypatch.setattr(scavenging, "INTERVAL_S", 0.05)
+    monkeypatch.setattr(scheduler, "INTERVAL_S", 0.05)
     with ExitStack() as stack:
         if request.param == "cluster":
             node = stack.enter_context(MemoryNode(partitions=4))

@@ -26,7 +26,7 @@ async def client(new_store, monkeypatch):
     monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
     for name in ("PAUSE_US", "IDLE_PAUSE_US"):
         monkeypatch.setattr(rounds, name, 20_000)
-    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.05)
+    monkeypatch.setattr("allsource.storage.upkeep.scheduler.INTERVAL_S", 0.05)
     with new_store(partitions=2) as node:
         async with node.client() as client:
             yield client

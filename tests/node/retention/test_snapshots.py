@@ -62,7 +62,7 @@ async def test_a_scavenge_that_cannot_remove_them_reports_a_problem(monkeypatch)
     async def fail(*_):
         raise Unavailable("no leader")
 
-    monkeypatch.setattr("allsource.node.retention.snapshots.Snapshots._remove", fail)
+    monkeypatch.setattr("allsource.storage.upkeep.snapshots.remove", fail)
     async with Cluster(1) as cluster:
         await erase_with_snapshots(cluster)
         scavenger = cluster.members["n1"].tasks.scavenger

@@ -22,6 +22,7 @@ from allsource.storage.model.index_rows import label_digest
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names import groups
 from allsource.storage.rocksdb.storage import RocksStorage
+from allsource.storage.upkeep import scheduler
 from tests.storage.deletion_contract import DeletionContract
 from tests.storage.following_contract import numbers, payloads
 from tests.storage.repository_backend import RepositoryBackend
@@ -111,7 +112,7 @@ async def test_an_open_store_expires_and_scavenges_by_itself(tmp_path, monkeypat
         await events.scavenge()
         assert asyncio.all_tasks() == tasks, "nothing runs without policies or deletions"
         await events.set_retention([{"prefix": "log-", "max_count": 1}])
-    monkeypatch.setattr(scavenging, "INTERVAL_S", 0.001)
+    monkeypatch.setattr(scheduler, "INTERVAL_S", 0.001)
     async with open_repository(f"rocksdb://{tmp_path}") as events:
         partition = partition_of("log-1")
         await until(lambda: not events._engine._storage.entries_at(partition, [2])[0].parts[0].chunks)
@@ -155,7 +156,7 @@ async def test_a_checkpoint_keeps_its_events_until_its_policies_are_resumed(tmp_
 
 
 async def test_the_background_purges_the_files_after_an_erasure(tmp_path, monkeypatch):
-    monkeypatch.setattr(scavenging, "INTERVAL_S", 0.001)
+    monkeypatch.setattr(scheduler, "INTERVAL_S", 0.001)
     monkeypatch.setattr(scavenging, "PURGE_INTERVAL_S", 0)
     marker = Random(1).randbytes(24)
     async with open_repository(f"rocksdb://{tmp_path}") as events:
@@ -218,7 +219,7 @@ async def test_no_read_shows_a_deletion_before_it_is_durable(tmp_path, monkeypat
 @pytest.mark.long
 async def test_reads_stay_correct_while_the_log_is_rewritten(monkeypatch):
     monkeypatch.setattr(scavenge, "STEP_BYTES", 1024)
-    monkeypatch.setattr(scavenging, "_WORK_S", 0)
+    monkeypatch.setattr(scheduler, "_WORK_S", 0)
     async with InMemoryEventStreamRepository(deduplication_window_s=0) as events:
         for number in range(400):
             await events.append("b{t}" if number % 90 == 0 else "a{t}", numbers(1, 2))
@@ -278,7 +279,7 @@ async def test_interrupted_retention_continues_after_the_store_is_reopened(tmp_p
             raise InterruptedError
 
     monkeypatch.setattr(scavenging, "SAVE_EVERY_S", 0)
-    monkeypatch.setattr(scavenging.ScavengeScheduler, "_pause", pause)
+    monkeypatch.setattr(scheduler.ScavengeScheduler, "_pause", pause)
     for _ in range(8):
         steps = count()
         async with open_repository(address) as events:

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from allsource import InMemoryEventStreamRepository, NewEvent, Timer, open_repository
-from allsource.storage.embedded import scavenging
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.partition import partition_of
+from allsource.storage.upkeep import scheduler
 from tests.storage.repository_backend import Clock
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
 from tests.storage.timer_log_contract import records_in
@@ -97,7 +97,7 @@ async def test_a_failed_firing_postpones_only_its_own_partition(monkeypatch, cap
 
 
 async def test_superseded_timer_records_are_removed_in_the_background(monkeypatch):
-    monkeypatch.setattr(scavenging, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(scheduler, "INTERVAL_S", 0.01)
     async with InMemoryEventStreamRepository(deduplication_window_s=0) as events:
         for name in "abc":
             await events.append("a", [], timers=[timer(name)])

@@ -407,7 +407,7 @@ def test_loops_can_take_turns_with_a_store_that_needs_no_sync():
 
 
 def test_scavenging_continues_in_the_next_loop(tmp_path, monkeypatch):
-    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.01)
+    monkeypatch.setattr("allsource.storage.upkeep.scheduler.INTERVAL_S", 0.01)
     events = asyncio.run(open_repository(f"rocksdb://{tmp_path}?durability=os").__aenter__())
 
     async def expire():
@@ -429,8 +429,8 @@ def test_scavenging_continues_in_the_next_loop(tmp_path, monkeypatch):
 
 def test_retention_runs_although_each_loop_is_shorter_than_its_interval(monkeypatch):
     now_s = 0
-    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 3600)
-    monkeypatch.setattr("allsource.storage.embedded.scavenging.monotonic", lambda: now_s)
+    monkeypatch.setattr("allsource.storage.upkeep.scheduler.INTERVAL_S", 3600)
+    monkeypatch.setattr("allsource.storage.upkeep.scheduler.monotonic", lambda: now_s)
     events = asyncio.run(open_repository("memory://").__aenter__())
 
     async def write():

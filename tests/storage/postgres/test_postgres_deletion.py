@@ -9,7 +9,6 @@ from random import Random
 import pytest
 
 from allsource import PostgresEventStreamRepository as Repository
-from allsource.storage.embedded import scavenging
 from allsource.storage.model.deletion import deletions
 from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import GAP, GAP_POSITIONS_MAX, NOOP, make_entry, make_gap
@@ -21,6 +20,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.postgres.target import parse_target
+from allsource.storage.upkeep import scheduler
 from tests.storage.contract import P
 from tests.storage.repository_backend import Clock
 from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, Writer, check_lookups
@@ -345,7 +345,7 @@ async def test_policies_apply_in_the_background_of_a_later_process(postgres_url,
     async with Repository(postgres_url) as events:
         await events.append("a", [event() for _ in range(9)])
         await events.set_retention([RetentionPolicy("a", max_count=2)])
-    monkeypatch.setattr(scavenging, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(scheduler, "INTERVAL_S", 0.01)
     async with Repository(postgres_url) as events, asyncio.timeout(DEADLINE_S):
         while (await events.stream_info("a")).first_version != 8:
             pass

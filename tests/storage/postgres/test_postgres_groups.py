@@ -6,7 +6,6 @@ from contextlib import ExitStack
 import pytest
 
 from allsource import PostgresEventStreamRepository as Repository
-from allsource.storage.embedded import scavenging
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.deletion.retention import RetentionPolicy
@@ -19,6 +18,7 @@ from allsource.storage.model.stream_names import groups
 from allsource.storage.postgres import leases, stored_errors
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.target import parse_target
+from allsource.storage.upkeep import scheduler
 from tests.storage.postgres_proxies import pgbouncer
 from tests.support.postgres import sql
 from tests.support.store_repository import StoreRepository
@@ -150,7 +150,7 @@ async def test_an_error_that_is_removed_after_a_purge_gets_another(store, monkey
 async def test_a_process_follows_the_first_deletion_and_policy_of_another(
     store, postgres_server, own_url, monkeypatch, through
 ):
-    monkeypatch.setattr(scavenging, "INTERVAL_S", 0.02)
+    monkeypatch.setattr(scheduler, "INTERVAL_S", 0.02)
     failures, name = groups.failures_stream("g"), parse_target(own_url).schema
     await write(store, OWN, NewEvent.json(groups.CREATED))
     await write(store, failures, error_about(9, failures))
@@ -180,8 +180,8 @@ async def test_an_idle_process_sends_few_statements_however_much_a_group_holds(s
         await store.append(f"order-x{number}", [NewEvent.json("T"), NewEvent.json("T")])
     await store.set_retention(KEEP_ONE)
     await store.erase(STREAM, [9])
-    uses, connection, per_minute = [], Pool.connection, int(60 / scavenging.INTERVAL_S)
-    monkeypatch.setattr(scavenging, "INTERVAL_S", 0)
+    uses, connection, per_minute = [], Pool.connection, int(60 / scheduler.INTERVAL_S)
+    monkeypatch.setattr(scheduler, "INTERVAL_S", 0)
     monkeypatch.setattr(leases, "RENEW_S", 3600)  # on a busy machine, a run would renew its lease
     monkeypatch.setattr(Pool, "connection", lambda *a, **k: uses.append(1) or connection(*a, **k))
     for _minute in range(2):

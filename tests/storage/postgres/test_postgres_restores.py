@@ -100,7 +100,7 @@ async def test_after_a_crash_timers_fire_and_retention_waits_for_a_while(
     server, schema, url, monkeypatch, caplog
 ):
     """The role is not a superuser, and the server hides its write-ahead log."""
-    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 3600)
+    monkeypatch.setattr("allsource.storage.upkeep.scheduler.INTERVAL_S", 3600)
     hidden = "pg_walfile_name, pg_current_wal_lsn, pg_current_wal_flush_lsn, pg_last_wal_replay_lsn"
     server.psql(
         f"CREATE ROLE plain LOGIN; CREATE SCHEMA {schema} AUTHORIZATION plain;"
