@@ -68,7 +68,7 @@ async def test_a_search_that_is_stuck_or_fails_does_not_affect_another(client, m
             begun.append(True)
             await until(lambda: may_fail)
             raise StorageFault("broken")
-        return await search(store, *reads)
+        return await search(store, reads)
 
     monkeypatch.setattr(Store, "search_each", stick)
     stuck = asyncio.create_task(found(client, "order-0"))

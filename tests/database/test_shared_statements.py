@@ -110,7 +110,7 @@ def timer(name):
 async def test_changes_of_timers_need_no_transaction(own_url, monkeypatch):
     async with Client(own_url, timeout_s=60) as client:
         await client.append("first", NewEvent.json("T"), timers=[timer("raises the format")])
-        monkeypatch.delattr(Store, "appended")
+        monkeypatch.setattr(Store, "appended", None)
         await client.append("s", NewEvent.json("T"), timers=[timer("a")])
         await client.append("s", NewEvent.json("T"), timers=[timer("b")], cancel_timers=["a"])
         with pytest.raises(WrongExpectedVersion):
