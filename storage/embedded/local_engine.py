@@ -219,7 +219,7 @@ class LocalEngine(ABC):
 
     def partition_of(self, read: LogRead) -> int:
         """The partition that a read addresses."""
-        if isinstance(read, ReadStream | LookupIds):
+        if isinstance(read, ReadStream) or isinstance(read, LookupIds):  # noqa: SIM101 (faster)
             return self._holder_of(read.stream)
         if isinstance(read, ReadTag):
             return partition_of_tag(read.tag, self.partition_count)
