@@ -15,7 +15,7 @@ from allsource.cli.output import echo_buffered, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.client import Event, LabelErasure, NotFound
 from allsource.client.client import record_label_erasure, search_id, store_timer_barriers
-from allsource.common.subscriptions.searches import check_complete
+from allsource.common.label_erasure import check_complete
 from allsource.storage.model.deletion.erasure_receipt import namespaces_text
 from allsource.storage.model.printable import pluralize, printable
 

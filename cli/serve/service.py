@@ -49,7 +49,7 @@ from allsource.storage.model.errors import (
     StorageFault,
     Unavailable,
 )
-from allsource.storage.model.expected import ANY, NEVER_MET, NO_STREAM
+from allsource.storage.model.expected import ANY, NO_STREAM
 from allsource.storage.model.partition import (
     AUDIT_STREAM,
     DOT_SEGMENTS,
@@ -99,7 +99,7 @@ class _ServedStore(Store):
 
 def _only_checks_grants(request: AppendRequest) -> bool:
     """Whether this is the deletion of a dry run, which expects a version that no stream has."""
-    return (command := deletion_in(request)) is not None and command.expected == NEVER_MET
+    return (command := deletion_in(request)) is not None and command.only_checks_grant
 
 
 class DatabaseService:

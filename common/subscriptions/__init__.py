@@ -5,7 +5,7 @@ Modules
     ordered          ordered subscriptions, which run the merge of `storage.model.reads.ordering`
     loops            the iterators of an application's loops, which tell whether a loop was left
     losses           tells a loss of events from a removal of snapshots
-    searches         `find`, a tag's query and erasure by label, over any source of pages
+    searches         `find` and a tag's query, over any source of pages
 
 Selections, cursors and spans are in `storage.model.reads.subscriptions`.
 """

@@ -48,7 +48,6 @@ from allsource.storage.model.errors import (
     Rejected,
     WrongExpectedVersion,
 )
-from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import DELETIONS
 
 
@@ -267,7 +266,7 @@ def _records_label_erasure(request: AppendRequest) -> bool:
 
 def _audit_deletion(audit: Audit, who: str, address: str, command: Deletion, result: str) -> None:
     """Record the `result` of a deletion: `done` or an error code. A check that passed is not recorded."""
-    if command.expected == NEVER_MET and result == WrongExpectedVersion.code:
+    if command.only_checks_grant and result == WrongExpectedVersion.code:
         return
     if command.is_timer_barrier and result == NotFound.code:  # the partition needed none
         return

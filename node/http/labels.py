@@ -13,8 +13,9 @@ from aiohttp import web
 from msgspec import Meta
 
 from allsource.cluster.protocol.requests import AppendResult, ReadTimers, TimersPage, until_of
+from allsource.common import label_erasure
+from allsource.common.label_erasure import LabelErasure
 from allsource.common.subscriptions import searches
-from allsource.common.subscriptions.searches import LabelErasure
 from allsource.node.admission.users import User
 from allsource.node.http import responses, schemas, shapes
 from allsource.node.http.bodies import read_object
@@ -294,9 +295,11 @@ class LabelRoutes(ServiceRoutes):
             return found._replace(events=[]) if found.events and await is_complete() else found
 
         if slot is not None and (receipt := await slot.read()) is not None:
-            searches.check_complete(LabelErasure({}), may_read_all=receipt.outcome != Outcome.RESTRICTED)
+            label_erasure.check_complete(
+                LabelErasure({}), may_read_all=receipt.outcome != Outcome.RESTRICTED
+            )
             return LabelErasure({}, namespaces=_namespaces_of(caller_of(request).user))
-        return await searches.erase_by_label(
+        return await label_erasure.erase_by_label(
             search,
             self.partitions,
             fetch,

@@ -53,7 +53,7 @@ from allsource.client.errors import (
 from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import MarkState
 from allsource.common.appending.contexts import context
-from allsource.common.subscriptions.searches import LabelErasure
+from allsource.common.label_erasure import LabelErasure
 from allsource.common.subscriptions.subscription import Batch, Subscription
 from allsource.storage.model.answers import (
     AppendedStream,

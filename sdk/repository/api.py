@@ -29,13 +29,14 @@ from uuid import UUID
 
 from msgspec import UNSET, UnsetType
 
+from allsource.common import label_erasure
 from allsource.common.appending.contexts import CONTEXT
 from allsource.common.appending.outputs import is_output
 from allsource.common.appending.reused_events import append_timers
 from allsource.common.appending.sending import append_in_context
+from allsource.common.label_erasure import LabelErasure
 from allsource.common.subscriptions import searches
 from allsource.common.subscriptions.ordered import subscription_of
-from allsource.common.subscriptions.searches import LabelErasure
 from allsource.common.subscriptions.subscription import (
     Feed,
     OnDeleted,
@@ -445,7 +446,7 @@ class EventStreamRepository:
 
     async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
         """Erase all events that have all the `labels`; see `Client.erase_by_label`."""
-        return await searches.erase_by_label(
+        return await label_erasure.erase_by_label(
             queries.find_read(labels),
             self.partition_count,
             self._engine.search,

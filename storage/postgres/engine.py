@@ -283,8 +283,8 @@ class PostgresEngine(LocalEngine):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        if (command := deletion_in(request)) is not None and command.expected == NEVER_MET:
-            # A dry run tests a cluster's grants that way. A lock would need a session that may write.
+        if (command := deletion_in(request)) is not None and command.only_checks_grant:
+            # A lock would need a session that may write.
             rows = await self._pool.fetch(f"SELECT current_version, {IS_LIVE} {_STREAM}", command.stream)
             version = next((version for version, is_live in rows if is_live), 0)
             raise WrongExpectedVersion(command.stream, show_expected(NEVER_MET), version)

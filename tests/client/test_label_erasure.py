@@ -10,7 +10,7 @@ import pytest
 
 from allsource import NewEvent, Timer, open_repository
 from allsource.client import Client, ErasureIncomplete, MarkRefused, OutcomeUnknown, Unavailable
-from allsource.common.subscriptions.searches import record_erasure
+from allsource.common.label_erasure import record_erasure
 from allsource.storage.model.appends.priority import Priority, priority_of
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.testing.node import MemoryNode

@@ -18,7 +18,7 @@ from allsource.cli.deletion import receipt as command
 from allsource.client import AccessDenied, ErasureIncomplete, InvalidRequest
 from allsource.client.client import read_receipt
 from allsource.cluster.protocol.requests import ReadReceipt
-from allsource.common.subscriptions import searches
+from allsource.common import label_erasure
 from allsource.config.load import load_settings
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.queries import find_read
@@ -139,7 +139,7 @@ def remaining(receipt):
 async def test_an_erasure_by_label_covers_the_namespace_and_nothing_else(teams, user):
     async with teams.client_of(user) as shop, teams.client_of("crm") as crm:
         planned = await shop.erase_by_label(LABELS, dry_run=True)
-        assert planned == searches.LabelErasure({"shop-1": 1, "{shop-7}/cart": 1}, False, 2, ("shop",))
+        assert planned == label_erasure.LabelErasure({"shop-1": 1, "{shop-7}/cart": 1}, False, 2, ("shop",))
         assert await shop.erase_by_label(LABELS) == planned
         assert await shop.timers("shop-1") == []
         assert [event.json() async for event in crm.find(labels=LABELS)] == [CRMS]
@@ -172,7 +172,7 @@ async def test_it_is_incomplete_if_the_grants_change_during_its_search():
             yield each
 
     with pytest.raises(ErasureIncomplete):
-        await searches.erase_by_label(
+        await label_erasure.erase_by_label(
             find_read(LABELS),
             2,
             fetch,
@@ -180,7 +180,7 @@ async def test_it_is_incomplete_if_the_grants_change_during_its_search():
             AsyncMock(),
             set_with=AsyncMock(),
             dry_run=False,
-            append=None,
+            append=AsyncMock(),
         )
 
 
