@@ -91,7 +91,7 @@ class Receipts:
         if request.starts and (self._scavenge is None or self._scavenge.done()):
             self._scavenge, is_running = self._tasks.start(store.scavenge()), True
         if is_running or self._scavenge is not scavenge:
-            return [DataCopy(_KIND, name, "its tables are being purged")]
+            return [DataCopy(_KIND, name, "its files are being purged")]
         if scavenge is not None and not scavenge.cancelled() and (error := scavenge.exception()):
             return [DataCopy(_KIND, name, str(error), store.after_failed_scavenge)]
         if (timers := await store.remaining_timers()).total:

@@ -162,6 +162,7 @@ class LogScavenging(Scavenging):
 
     async def _purge_files(self, *, complete: bool) -> None:
         purge = partial(self._storage().purge, complete=complete)
-        self._purging = asyncio.ensure_future(in_thread(purge))
+        self._purging = purging = asyncio.ensure_future(in_thread(purge))
         self._purging.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await asyncio.shield(self._purging)
+        await asyncio.wait([purging])  # `shield` would log the error with which closing ends a purge
+        purging.result()
