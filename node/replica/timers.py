@@ -1,10 +1,7 @@
 """The background work that fires the timers of the partitions that this node leads.
 
-A round reads the streams that are due from the committed log (`storage.reading.timers`), and submits their
-firings as a client would. A firing is decided like any append, so it stays correct if the leader changes
-meanwhile, and needs no lease. Each partition has its own round, so one without a quorum delays no other.
-
-After a restore, none fires until a user resumes them (rule 132).
+A round reads the streams that are due from the committed log (`storage.reading.timers`), and passes them to
+`storage.upkeep.firing`. Each partition has its own round, so one without a quorum delays no other.
 
 Every replica also counts its pending and overdue timers, so that any node can report them. It counts again
 only after a commit, or once a timer is overdue. Nothing runs in a store without timers and labels.
@@ -12,32 +9,25 @@ only after a commit, or once a timer is overdue. Nothing runs in a store without
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import partial
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.membership.status import TimerCounts
-from allsource.cluster.protocol.requests import AppendRequest, AppendResult
 from allsource.cluster.shell.replica import Replica
 from allsource.config.schema import Limits
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
-from allsource.node.requests.internal import SubmitSystem, call
+from allsource.node.requests.internal import NodeEngine, SubmitSystem
 from allsource.node.retention.suspension import Suspension
-from allsource.storage.concurrency.tasks import gather_all
 from allsource.storage.interface import Storage
 from allsource.storage.model.deletion.retention import SUSPENSION
-from allsource.storage.model.errors import (
-    AllsourceError,
-    Corrupt,
-    EventIdConflict,
-    InvalidRequest,
-    NotFound,
-)
+from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.history import CONTINUED
-from allsource.storage.model.timers import Firing
 from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, due_count, pending_count
+from allsource.storage.upkeep.firing import TimerFiring
 
 OVERDUE_US = 1_000_000
 """A timer counts as overdue once it has been due for this long."""
@@ -98,8 +88,9 @@ class Timers:
         self._storage = storage
         self._replica = replica
         self._hosted = hosted
-        self._submit, self._suspension = submit, suspension
-        self._limits = limits
+        self._suspension = suspension
+        engine = NodeEngine(submit, storage.partition_count)
+        self._firing = TimerFiring(engine, limits, steady_us, PAUSE_US, self._firing_failed)
         self._background = background
         self._quarantine = quarantine
         self._steady_us = steady_us
@@ -113,8 +104,11 @@ class Timers:
         """Only one page of all partitions is read in a loop iteration."""
         self._is_suspended: bool | None = None
         """None until a round has asked. False is final, because only a restore suspends timers."""
-        self.fired = 0
+
+    @property
+    def fired(self) -> int:
         """How many timers this node has fired."""
+        return self._firing.fired
 
     def counts(self) -> TimerCounts:
         """The timers in this node's replicas, as counted within the last seconds."""
@@ -155,7 +149,8 @@ class Timers:
                 continue
             if commit != state.counted_commit or timestamp_us >= state.recount_us:
                 self._start(partition, state, self._count)
-            if state.role[1] and (commit != state.seen_commit or now_us >= state.next_us):
+            is_due = state.role[1] and (commit != state.seen_commit or now_us >= state.next_us)
+            if is_due and not self._firing.holds_back(partition):
                 self._start(partition, state, self._fire)
             if state.role[1] and not now_us and state.counts.overdue and self._no_clock.holds():
                 self._log.warning("timers are postponed", partition=partition, reason=_NO_CLOCK)
@@ -181,6 +176,7 @@ class Timers:
 
     def _forget(self, partition: int) -> None:
         if (state := self._partitions.pop(partition, None)) is not None:
+            self._firing.abandon(partition)
             for task in state.tasks.values():
                 task.cancel()
 
@@ -195,19 +191,25 @@ class Timers:
             pause_us = PAUSE_US
             try:
                 pause_us = await work(partition, state)
-            except Corrupt as damage:
-                self._quarantine(partition, damage)
-            except AllsourceError as error:
-                if work == self._fire:
-                    state.failure = error.code
-                if self._failures.holds():
-                    self._log.warning("timers are postponed", partition=partition, reason=error.message)
-            except Exception:
-                self._log.exception("a round of timers failed", partition=partition)
+            except Exception as error:
+                (self._firing_failed if work == self._fire else self._failed)(partition, error)
             del state.tasks[kind]
             state.resume_us[kind] = self._steady_us() + pause_us
 
         state.tasks[kind] = asyncio.get_running_loop().create_task(run(), name="timers")
+
+    def _firing_failed(self, partition: int, error: Exception) -> None:
+        if isinstance(error, AllsourceError) and partition in self._partitions:
+            self._partitions[partition].failure = error.code
+        self._failed(partition, error)
+
+    def _failed(self, partition: int, error: Exception) -> None:
+        if isinstance(error, Corrupt):
+            self._quarantine(partition, error)
+        elif not isinstance(error, AllsourceError):
+            self._log.exception("a round of timers failed", partition=partition)
+        elif self._failures.holds():
+            self._log.warning("timers are postponed", partition=partition, reason=error.message)
 
     async def _pages(self, partition: int, state: _Partition, now_us: int) -> AsyncGenerator[QueuePage]:
         def read(after: str) -> QueuePage | None:
@@ -227,25 +229,23 @@ class Timers:
 
     async def _fire(self, partition: int, state: _Partition) -> int:
         """One round. Returns the pause after it."""
-        now_us, failure = self._earliest_us(), None
+        now_us = self._earliest_us()
         state.seen_commit, state.next_us = self._replica.commit_index(partition), 0
-        next_us = 0
-        async for page in self._pages(partition, state, now_us):
-            if page.due and await self._must_wait(partition):
-                if self._failures.holds():
-                    self._log.warning("timers are postponed", partition=partition, reason=SUSPENSION)
-                return PAUSE_US
-            requests = [stream.firing(now_us, self._limits) for stream in page.due]
-            if start_us := state.queue.start_to_store():
-                requests.append(AppendRequest((), partition=partition, firing=Firing(start_us)))
-            try:
-                await gather_all(map(self._append, requests))
-            except InvalidRequest as error:  # it concerns one stream, which must not hold up the others
-                failure = error
-            next_us = page.next_us
-        if failure is not None:
-            raise failure
-        state.next_us, state.failure = next_us, ""
+
+        async def due() -> AsyncGenerator[QueuePage]:
+            async for page in self._pages(partition, state, now_us):
+                yield state.queue.with_start(page)
+                if page.due and self._firing.holds_back(partition):
+                    return
+
+        next_us = await self._firing.round(due(), now_us, partial(self._must_wait, partition))
+        if next_us is None:
+            if self._failures.holds():
+                self._log.warning("timers are postponed", partition=partition, reason=SUSPENSION)
+            return PAUSE_US
+        state.next_us = next_us
+        if self._firing.is_healthy(partition):
+            state.failure = ""
         return 0
 
     async def _must_wait(self, partition: int) -> bool:
@@ -256,12 +256,6 @@ class Timers:
             return False
         self._is_suspended = (await self._suspension.policies()).suspended
         return self._is_suspended
-
-    async def _append(self, request: AppendRequest) -> None:
-        with suppress(NotFound, EventIdConflict):  # the timers have changed, so another round follows
-            result = await call(self._submit, request, AppendResult)
-            if result.streams and not result.duplicate:
-                self.fired += len(request.parts)
 
     async def _count(self, partition: int, state: _Partition) -> int:
         """Update the partition's counts. Returns the pause after that, which grows with the work."""

@@ -5,6 +5,6 @@ Modules
     rounds         removes the stored errors and the snapshots of removed events
     local_logs     this node's engine and replicas, as upkeep sees them
     groups         which streams a group without a filter can follow
-    suspension     suspends retention and timers in a copied or recovered data directory
+    suspension     finds that a copied or recovered data directory calls for a suspension
     service        the background rounds of retention, and the preview of a change
 """

@@ -1,5 +1,5 @@
-"""Suspends retention and timers after a loss that only this node knows of (rule 132): its data directory
-is a copy, or `unsafe-recover` has run on it.
+"""Finds a loss that only this node knows of, for `storage.upkeep.suspension`: its data directory is a
+copy, or `unsafe-recover` has run on it.
 
 A copy matters only if this node starts a history from it. One that follows its peers has lost nothing, and
 forgets that it was a copy.
@@ -10,16 +10,14 @@ import asyncio
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.consensus.multiraft import MultiRaft
-from allsource.cluster.protocol.requests import AppendResult
-from allsource.node.requests.internal import SubmitSystem, call
-from allsource.node.retention.policies import read_policies
+from allsource.node.requests.internal import NodeEngine, SubmitSystem
 from allsource.storage.copies import has_timers, is_retention_waiting
+from allsource.storage.engine import read_policies
 from allsource.storage.interface import Storage
-from allsource.storage.model.appends.append import policy_request
-from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
-from allsource.storage.model.events import new_event_id
+from allsource.storage.model.deletion.retention import StoredPolicies
 from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY
-from allsource.storage.model.recovery.restores import WAITING, WAITS_SINCE, WaitingPolicies, must_suspend
+from allsource.storage.model.recovery.restores import WAITING, WAITS_SINCE, WaitingPolicies
+from allsource.storage.upkeep.suspension import suspend_after_restore
 
 
 class Suspension:
@@ -28,7 +26,8 @@ class Suspension:
     def __init__(
         self, storage: Storage, core: MultiRaft, submit: SubmitSystem, log: FilteringBoundLogger
     ) -> None:
-        self._storage, self._core, self._submit = storage, core, submit
+        self._storage, self._core = storage, core
+        self._engine = NodeEngine(submit, storage.partition_count)
         self._may_wait = bool(storage.get_meta(WAITS_SINCE))
         self._waiting = WaitingPolicies()
         if self._is_retention_waiting():
@@ -64,10 +63,7 @@ class Suspension:
         """The newest policies, after a suspension that is due. Raises the errors of an append."""
         async with self._lock:
             if self.is_due():
-                stored = await read_policies(self._submit)
-                if must_suspend(stored, has_timers=self._had_timers):
-                    request = policy_request(stored.policies, new_event_id(), stored.version, SUSPENDED)
-                    await call(self._submit, request, AppendResult)
+                await suspend_after_restore(self._engine, has_timers=self._had_timers)
                 self._storage.stage_meta({SUSPENDING_HISTORY: b""})
                 self._history = 0
-        return await read_policies(self._submit)
+        return await read_policies(self._engine)

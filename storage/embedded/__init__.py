@@ -6,7 +6,7 @@ Modules
     feed          the source of its subscriptions
     log_engine    `LogEngine`, on top of a `Storage`
     scavenging    how that engine applies retention policies and removes deleted data
-    firing        fires timers while an engine is open
+    firing        the task that fires timers while an engine is open
     append_order  keeps appends in the order of their calls while a large one is compressed
     log_writer    stores the appends of one loop iteration with one write
     group_sync    group commit: concurrent writers share one fsync

@@ -20,8 +20,8 @@ from typing import Any, Self
 from allsource.config.schema import Limits
 from allsource.storage.embedded import paging
 from allsource.storage.embedded.feed import AppendNotifier, LocalFeed
-from allsource.storage.embedded.firing import TimerFiring
-from allsource.storage.engine import Paced
+from allsource.storage.embedded.firing import FiringTask
+from allsource.storage.engine import Paced, read_policies
 from allsource.storage.model.answers import (
     AppendResult,
     ScavengeResult,
@@ -61,12 +61,11 @@ from allsource.storage.model.errors import (
     EventIdConflict,
     HistoryChanged,
     InvalidRequest,
-    NotFound,
     OutcomeUnknown,
     Unavailable,
     WrongExpectedVersion,
 )
-from allsource.storage.model.events import Event, new_event_id
+from allsource.storage.model.events import Event
 from allsource.storage.model.expected import EXISTS, NEVER_MET, NO_STREAM, show_expected
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.partition import (
@@ -148,7 +147,7 @@ class LocalEngine(ABC):
             deduplication_window_s,
         )
         """An engine that scavenges opens and closes it together with the store."""
-        self._firing = TimerFiring(self._due_timers, self._fire, self._timer_time_us, self._is_suspended)
+        self._firing = FiringTask(self, self._due_timers, self._timer_time_us, self._is_suspended)
         """Likewise for an engine that fires timers."""
         self._scavenging: Scavenging
 
@@ -464,16 +463,7 @@ class LocalEngine(ABC):
         return (await self._stored_policies()).in_effect
 
     async def _stored_policies(self) -> StoredPolicies:
-        return (await self._newest_policies())[0]
-
-    async def _newest_policies(self) -> tuple[StoredPolicies, int]:
-        """The policies, and the position of their event or 0."""
-        try:
-            if newest := await self.events(ReadStream(POLICY_STREAM, limit=1, forward=False)):
-                return StoredPolicies.of(newest[0]), newest[0].position
-            return StoredPolicies(version=await self.newest(self.source_of(ReadStream(POLICY_STREAM)))), 0
-        except NotFound:
-            return StoredPolicies(), 0
+        return await read_policies(self)
 
     async def _is_retention_waiting(self) -> bool:
         """Whether background runs still wait after an interruption (rule 132)."""
@@ -481,10 +471,6 @@ class LocalEngine(ABC):
 
     async def _is_suspended(self) -> bool:
         return (await self._stored_policies()).suspended
-
-    async def _suspend(self, stored: StoredPolicies) -> None:
-        """Store a suspension after these policies (rule 132). Raises `WrongExpectedVersion`."""
-        await self._append_own(policy_request(stored.policies, new_event_id(), stored.version, SUSPENDED))
 
     async def _timer_time_us(self) -> int:
         """The time up to which timers are due."""

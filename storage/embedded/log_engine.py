@@ -106,11 +106,9 @@ from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.reads.whole import MemoryBound
 from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY
 from allsource.storage.model.recovery.forced import found_history, reconfigured
-from allsource.storage.model.recovery.restores import must_suspend
 from allsource.storage.model.requests import LogRead, MarkState, ReadAllTimers, ReadTimers, TimersPage
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
 from allsource.storage.model.timer_state.timer_scan import TimerScan
-from allsource.storage.model.timers import Firing
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.answers import Pages
 from allsource.storage.reading.entries import RecentEntries
@@ -121,6 +119,7 @@ from allsource.storage.reading.timers import (
     timers_at,
 )
 from allsource.storage.upkeep.scheduler import DEDUPLICATION_WINDOW_S, Run
+from allsource.storage.upkeep.suspension import suspend_after_restore
 
 LARGE_APPEND_BYTES = 128 << 10
 """From this size, an append is prepared in steps."""
@@ -252,9 +251,7 @@ class LogEngine(LocalEngine):
         return is_retention_waiting(self._storage)
 
     async def _suspend_after_restore(self) -> None:
-        stored = await self._stored_policies()
-        if must_suspend(stored, has_timers=has_timers(self._storage)):
-            await self._suspend(stored)
+        if await suspend_after_restore(self, has_timers=has_timers(self._storage)):
             _log.warning("%s", SUSPENSION_IN_PYTHON)
 
     async def __aexit__(
@@ -515,12 +512,11 @@ class LogEngine(LocalEngine):
                 while end.last_index:
                     page = queue.page(end.last_index, now_us, page.next_after)
                     was_due = was_due or bool(page.due)
-                    yield page
+                    yield queue.with_start(page)
+                    await asyncio.sleep(0)
                     if not page.next_after:
                         break
                 next_us = 0 if was_due else page.next_us  # a firing may have failed
-                if start_us := queue.start_to_store():
-                    await self._fire(AppendRequest((), partition=partition, firing=Firing(start_us)))
             except Corrupt as error:  # it must not hold up the other partitions
                 damage = error
             finally:

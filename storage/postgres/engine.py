@@ -50,6 +50,7 @@ from allsource.storage.model.errors import (
     CheckpointsUnsupported,
     ConditionFailed,
     InvalidRequest,
+    NotFound,
     OutcomeUnknown,
     Overloaded,
     Rejected,
@@ -116,6 +117,7 @@ from allsource.storage.postgres.tables import labelled_events_of
 from allsource.storage.postgres.target import parse_target
 from allsource.storage.reading.timers import NEVER, QueuePage
 from allsource.storage.upkeep.scheduler import DEDUPLICATION_WINDOW_S
+from allsource.storage.upkeep.suspension import suspend
 
 TRIES = 5
 RETRY_AFTER_S = 0.01
@@ -419,6 +421,7 @@ class PostgresEngine(LocalEngine):
                         if lease and not await lease.renew():
                             return
                         yield page
+                        await asyncio.sleep(0)
                     yield QueuePage([], "", now_us)
 
     # -- scavenging
@@ -452,7 +455,7 @@ class PostgresEngine(LocalEngine):
         if not await self._pool.fetch(f"SELECT WHERE {IS_WRITABLE}"):
             return stored._replace(suspended=True)
         try:
-            await self._suspend(stored)
+            stored = await suspend(self, stored)
         except WrongExpectedVersion:
             return await self._stored_policies()
         except Unavailable:
@@ -460,7 +463,16 @@ class PostgresEngine(LocalEngine):
         except StorageFault, Rejected:  # the role may not write, or the store has moved
             return stored._replace(suspended=True)
         _log.warning(_SUSPENDED, self.target.description, SUSPENSION_IN_PYTHON)
-        return StoredPolicies(stored.policies, stored.version + 1, suspended=True)
+        return stored
+
+    async def _newest_policies(self) -> tuple[StoredPolicies, int]:
+        """The policies as they are stored, and the position of their event or 0."""
+        try:
+            if newest := await self.events(ReadStream(POLICY_STREAM, limit=1, forward=False)):
+                return StoredPolicies.of(newest[0]), newest[0].position
+            return StoredPolicies(version=await self.newest(self.source_of(ReadStream(POLICY_STREAM)))), 0
+        except NotFound:
+            return StoredPolicies(), 0
 
     async def _notice_restore(self) -> None:
         """Store a suspension at once, so that every client and the alert report it."""

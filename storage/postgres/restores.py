@@ -22,11 +22,11 @@ from allsource.storage.model.recovery.restores import (
     Facts,
     Server,
     Site,
-    must_suspend,
     retention_waits,
 )
 from allsource.storage.postgres.driver import Fetch
 from allsource.storage.postgres.failures import TABLES_REPLACED, driver
+from allsource.storage.upkeep.suspension import must_suspend
 
 STARTED = "extract(epoch FROM pg_postmaster_start_time())::text"
 DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())::text"

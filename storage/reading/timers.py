@@ -9,6 +9,7 @@ from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from allsource.storage.interface import INDEX_MAX, Storage
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.cleanup.scavenge import progress_of
 from allsource.storage.model.entry import Append, Entry, Place
 from allsource.storage.model.errors import Corrupt, Overloaded
@@ -31,6 +32,7 @@ from allsource.storage.model.timer_state.timer_records import (
     stream_mark_of,
     timers_in,
 )
+from allsource.storage.model.timers import Firing
 from allsource.storage.pacing import Interrupted, pacer_of
 
 NEVER = INDEX_MAX
@@ -377,6 +379,8 @@ class QueuePage(NamedTuple):
     """The `after` of the next page; empty if no more are due."""
     next_us: int = NEVER
     """On the last page, the next time in the queue."""
+    new_start: AppendRequest | None = None
+    """The append that stores where the queue now begins, if one is worth it."""
 
 
 class DueStreams:
@@ -431,6 +435,14 @@ class TimerQueue:
         if not page.next_after:
             self._decoded.clear()
         return page
+
+    def with_start(self, page: QueuePage) -> QueuePage:
+        """The page for the partition's writer, who stores the start of the queue."""
+        if not (start_us := self.start_to_store()):
+            return page
+        return page._replace(
+            new_start=AppendRequest((), partition=self._partition, firing=Firing(start_us))
+        )
 
     def _page(self, bound: int, now_us: int, after: str) -> QueuePage:
         log, partition = self._log, self._partition

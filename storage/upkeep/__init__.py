@@ -1,6 +1,8 @@
 """upkeep: the background work of every store, written once over `storage.engine`.
 
 Modules
+    firing           fires the timers that are due
+    suspension       suspends retention and timers after a restore
     scheduler        when an engine without a node scavenges
     scavenging       the steps of one such run
     holders          who holds expired events back: groups, their parked events, and followers

@@ -40,7 +40,7 @@ async def stores(own_url, few_partitions, monkeypatch):
 
 
 async def fire(store):
-    await store._firing._round(await store._timer_time_us())
+    await store._firing.round()
 
 
 async def fill(store, *policies):
@@ -93,7 +93,7 @@ async def test_a_process_that_closes_while_it_fires_releases_the_lease(stores, o
         await asyncio.Event().wait()
 
     closing = StoreRepository(own_url)
-    monkeypatch.setattr(closing._firing, "_append", stuck)
+    monkeypatch.setattr(closing._firing._engine, "_fire", stuck)
     async with closing:
         await is_firing.wait()
     await fire(other)

@@ -263,7 +263,7 @@ async def test_writes_that_wait_their_turn_leave_a_connection(own_url, monkeypat
 
 
 async def test_the_other_timers_fire_beside_locked_streams(own_url, monkeypatch):
-    monkeypatch.setattr("allsource.storage.embedded.firing.LATE_S", 0.1)
+    monkeypatch.setattr("allsource.storage.upkeep.firing.LATE_S", 0.1)
 
     async def set_due_timer(client, name):
         await client.append(name, event(), timers=[Timer("t", timedelta(0), event())])

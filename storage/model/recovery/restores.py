@@ -6,7 +6,7 @@ those that it finds. No time, and no position in a log, affects that decision.
 
 from typing import Literal, NamedTuple
 
-from allsource.storage.model.deletion.retention import Policies, StoredPolicies
+from allsource.storage.model.deletion.retention import Policies
 
 RETENTION_WAIT_S = 900.0
 """How long retention waits after an interruption."""
@@ -74,11 +74,6 @@ def continuity(recorded: Facts, found: Facts) -> Continuity:
 
 def _differ(old: str, new: str) -> bool:
     return "" != old != new != ""
-
-
-def must_suspend(stored: StoredPolicies, *, has_timers: bool) -> bool:
-    """Whether a copy with these policies has anything to suspend."""
-    return (has_timers or bool(stored.policies)) and not stored.suspended
 
 
 def retention_waits(since: bytes, now_s: float) -> bool:

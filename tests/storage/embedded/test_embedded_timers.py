@@ -14,23 +14,9 @@ from allsource.storage.upkeep import scheduler
 from tests.storage.repository_backend import Clock
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
 from tests.storage.timer_log_contract import records_in
-from tests.waiting import DEADLINE_S, until
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
-
-
-async def test_a_timer_that_came_due_while_the_store_was_closed_fires_once(tmp_path):
-    clock, tasks = Clock(), asyncio.all_tasks()
-    events = open_repository(f"rocksdb://{tmp_path}")
-    events._engine._clock_us = clock
-    async with events:
-        await events.append("a", event(), timers=[timer("hour", timedelta(hours=1)), timer("distant")])
-        assert await names(events, "a") == ["hour", "distant"]
-    assert asyncio.all_tasks() == tasks
-    clock.now += timedelta(hours=1)
-    for _ in range(2):
-        async with events:
-            assert [each.type for each in await after_firing(events, "a", "distant")] == ["Placed", "Due"]
 
 
 @pytest.mark.parametrize("operation", ["erase", "delete", "erase_by_label"])
@@ -79,23 +65,6 @@ async def test_a_corrupt_partition_does_not_hold_up_the_timers_of_others(monkeyp
     assert "a damaged index" in caplog.text
 
 
-async def test_a_failed_firing_postpones_only_its_own_partition(monkeypatch, caplog):
-    monkeypatch.setattr("allsource.storage.embedded.firing.AFTER_FAILURE_S", 3600)
-    async with open_repository("memory://") as events:
-        append = events._engine._firing._append
-
-        async def fail_at_a(request):
-            if request.parts[0].stream == "a":
-                raise Corrupt("a damaged index")
-            return await append(request)
-
-        monkeypatch.setattr(events._engine._firing, "_append", fail_at_a)
-        await events.append("a", [], timers=[timer("t", timedelta(0))])
-        await until(lambda: "a damaged index" in caplog.text)
-        await events.append("b", [], timers=[timer("t", timedelta(0))])
-        assert len(await after_firing(events, "b")) == 1
-
-
 async def test_superseded_timer_records_are_removed_in_the_background(monkeypatch):
     monkeypatch.setattr(scheduler, "INTERVAL_S", 0.01)
     async with InMemoryEventStreamRepository(deduplication_window_s=0) as events:
@@ -111,18 +80,18 @@ async def test_a_restored_store_fires_no_timer_until_it_is_resumed(tmp_path, cap
     clock = Clock()
     names_of_stores = "original", "copy", "copy?restore=true"
     original, read, copy = (open_repository(f"rocksdb://{tmp_path}/{name}") for name in names_of_stores)
-    original._clock_us = read._clock_us = copy._clock_us = clock
+    original._engine._clock_us = read._engine._clock_us = copy._engine._clock_us = clock
     async with original:
         hours = [timer(str(count), timedelta(hours=count)) for count in (1, 2)]
         await original.append("a", event(), timers=hours)
         await original.checkpoint(tmp_path / "copy")
     clock.now += timedelta(hours=1)
     async with read:
-        assert read._firing._task is None
+        assert read._engine._firing._task is None
     for store in (copy, read):
         async with store:
             await store.append("b", event())
-            await store._firing._round(await store._firing._now_us())
+            await store._engine._firing.round()
             assert (await names(store, "a"), await store.is_retention_suspended()) == (["1", "2"], True)
     assert "timers are due" in caplog.text
     async with copy:
@@ -139,7 +108,7 @@ async def test_a_process_whose_clock_is_ahead_fires_nothing_early_in_postgres(po
         await events.append("b", [], timers=[timer("hour", timedelta(hours=1))])
         true_us = events._engine._clock_us
         events._engine._clock_us = lambda: true_us() + 86_400 * 10**6
-        await events._engine._firing._round(await events._engine._firing._now_us())
+        await events._engine._firing.round()
         assert len(await after_firing(events, "a", "hour")) == 1
         assert await names(events, "b") == ["hour"]
 

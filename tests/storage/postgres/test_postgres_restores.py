@@ -71,7 +71,7 @@ async def test_the_command_suspends_a_base_backup_until_it_is_resumed(server, ur
         await events.append("order-3", [], timers=[Timer("now", timedelta(), NewEvent.json("Due"))])
         server.restart(gently=True)
         await poll(events)
-        await events._engine._firing._round(await events._engine._firing._now_us())
+        await events._engine._firing.round()
         assert len(await events.timers("order-3")) == 1
         await events.resume_retention()
         assert await fires(events)
@@ -142,7 +142,7 @@ async def test_a_failover_that_loses_commits_suspends_nothing(server, schema):
 @pytest.mark.parametrize("opened", [open_repository, Client], ids=["repository", "client"])
 async def test_running_processes_notice_a_dump(server, schema, url, opened, monkeypatch):
     """Neither looks for timers, so each notices the restore by its first append or read."""
-    monkeypatch.setattr("allsource.storage.embedded.firing.TimerFiring.wake", lambda _: None)
+    monkeypatch.setattr("allsource.storage.embedded.firing.FiringTask.start", lambda _: None)
 
     async def append(*arguments):
         try:

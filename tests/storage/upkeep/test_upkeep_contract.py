@@ -1,11 +1,12 @@
 """What the background work of a store does, on a node, in the embedded log and in PostgreSQL."""
 
+import asyncio
 from datetime import timedelta
 from itertools import count
 
 import pytest
 
-from allsource import NewEvent, RetentionPolicy
+from allsource import InvalidRequest, NewEvent, RetentionPolicy, Unavailable
 from allsource.storage.engine import events
 from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.deletion.stored_errors import REMOVED
@@ -31,6 +32,7 @@ from allsource.storage.upkeep import holders
 from allsource.storage.upkeep.retention import Expiry
 from tests.storage.timer_contract import NOW, after_firing, event, names, stored, timer
 from tests.support.snapshots import snapshots_of
+from tests.waiting import DEADLINE_S
 
 HOUR = timedelta(hours=1)
 GROUP = "billing"
@@ -130,6 +132,38 @@ async def test_timers_fire_once_and_in_order_and_a_cancelled_one_never(store):
     await store.restart()
     fired = await after_firing(store.api, "a")
     assert [each.json() for each in fired] == ["first", "second", "third", "last"]
+
+
+@pytest.mark.parametrize("trouble", ["hangs", "fails", "is invalid"])
+async def test_a_firing_in_trouble_delays_no_other_and_is_repeated(store, monkeypatch, trouble):
+    monkeypatch.setattr("allsource.storage.upkeep.firing.LATE_S", 0.05)
+    monkeypatch.setattr("allsource.storage.embedded.firing.AFTER_FAILURE_S", 0.05)
+    monkeypatch.setattr("allsource.node.replica.timers.PAUSE_US", 50_000)
+    troubled, submit = "{a}troubled", type(store.engine).submit
+    other = "{a}other" if trouble == "is invalid" else in_other_partition(store, troubled)
+    was_tried, is_over = asyncio.Event(), asyncio.Event()
+
+    async def in_trouble(engine, request):
+        if (
+            getattr(request, "firing", None)
+            and request.parts[0].stream == troubled
+            and not is_over.is_set()
+        ):
+            was_tried.set()
+            if trouble != "hangs":
+                raise (Unavailable if trouble == "fails" else InvalidRequest)("in trouble")
+            await is_over.wait()
+        return await submit(engine, request)
+
+    monkeypatch.setattr(type(store.engine), "submit", in_trouble)
+    await store.restart()
+    await store.api.append(troubled, [], timers=[timer("t", NOW)])
+    await asyncio.wait_for(was_tried.wait(), DEADLINE_S)
+    await store.api.append(other, [], timers=[timer("t", NOW)])
+    assert len(await after_firing(store.api, other)) == 1
+    assert await names(store.api, troubled) == ["t"]
+    is_over.set()
+    assert len(await after_firing(store.api, troubled)) == 1
 
 
 # -- retention
