@@ -1,17 +1,25 @@
 """Where a data directory's files are. A copy has the contents of its original, but another site.
 
-Older files that are written over a store's own keep their site. The file db/STARTED reveals them: each
-start re-creates it, and writes the file's own creation time into it.
+Older files that are written over a store's own keep their site. Three things prove that:
+
+- db/STARTED has another file's creation time in it. Each start and each clean stop re-creates the file, and
+  writes its own creation time into it.
+- SYNCED is behind the sequence number in db/STARTED. A copy from before that file existed leaves it alone.
+- The files of a later start lie beside the database's own.
+
+A tool that sets the times of SYNCED leaves a trace too. So does `chmod`, so that proves nothing.
 """
 
 import hashlib
 import os
 import struct
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from allsource.storage.files.directory import DataDirectory
 from allsource.storage.files.durable import FILE_MODE, write_durably
+from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.recovery.restores import Site
 
 _STARTED, _RESTORED = "STARTED", b"restored"
@@ -27,7 +35,7 @@ def site_of(directory: DataDirectory) -> Site:
 
     SYNCED stands for the files, because it changes with the data: even a tool that skips unchanged files
     replaces it. The database's lock file is never written, so it changes only if a copy overwrites it,
-    or if its owner or mode is set.
+    if its owner or mode is set, or by `keep_traces`.
     """
     status, (birth, mount) = directory.synced.stat(), _birth_and_mount(directory.synced)
     boot = overwritten = ""
@@ -39,24 +47,58 @@ def site_of(directory: DataDirectory) -> Site:
     return Site(birth or str(status.st_ino), f"{boot}/{status.st_dev}/{overwritten}", mount, bool(birth))
 
 
+def keep_traces(directory: DataDirectory, mark: SyncedMark) -> None:
+    """Record the traces of an overwrite that opening the database would wipe out. Raises `OSError`."""
+    status = directory.synced.stat()
+    was_touched = status.st_ctime_ns != status.st_mtime_ns  # a write sets both
+    if was_touched:
+        with suppress(OSError):
+            os.utime(directory.database / "LOCK")
+    sequence = _started(directory).partition(b" ")[2]
+    is_behind = sequence.isdigit() and mark.sequence < int(sequence)
+    if is_behind or (was_touched and _has_later_start(directory.database)):
+        declare_restored(directory)
+
+
+def _has_later_start(database: Path) -> bool:
+    """Whether a start has succeeded after the one that CURRENT records. RocksDB numbers its files in order.
+    A start writes a MANIFEST, names it in CURRENT, and only then writes its OPTIONS."""
+
+    def numbers(names: Iterable[str]) -> list[int]:
+        return [int(number) for name in names if (number := name.partition("-")[2]).isdecimal()]
+
+    current = numbers((database / "CURRENT").read_text(errors="replace").split())
+    manifests, options = (
+        numbers(p.name for p in database.glob(kind)) for kind in ("MANIFEST-*", "OPTIONS-*")
+    )
+    return any(own < other < max(options, default=0) for own in current for other in manifests)
+
+
 def is_overwritten(directory: DataDirectory) -> bool:
-    """Whether db/STARTED has the content of another file. Raises `OSError`."""
-    path = directory.database / _STARTED
-    try:
-        content = path.read_bytes().strip(b"\0")  # a power cut can leave zeros
-    except FileNotFoundError:
+    """Whether db/STARTED has the content of another file, or records a proof. Raises `OSError`."""
+    if not (content := _started(directory).partition(b" ")[0]):
         return False
-    birth = _birth_and_mount(path)[0].encode()
-    return content == _RESTORED or b"" != content != birth != b""
+    return (
+        content == _RESTORED
+        or content != _birth_and_mount(directory.database / _STARTED)[0].encode() != b""
+    )
 
 
-def note_start(directory: DataDirectory) -> None:
+def _started(directory: DataDirectory) -> bytes:
+    try:
+        return (directory.database / _STARTED).read_bytes().strip(b"\0")  # a power cut can leave zeros
+    except FileNotFoundError:
+        return b""
+
+
+def renew_marker(directory: DataDirectory, mark: SyncedMark) -> None:
     """Re-create db/STARTED. A missing or empty file proves nothing, so it needs no sync, and may fail."""
     path = directory.database / _STARTED
     with suppress(OSError):
         path.unlink(missing_ok=True)
+        sequence = mark.make_durable()
         path.touch(FILE_MODE)
-        path.write_text(_birth_and_mount(path)[0])
+        path.write_text(f"{_birth_and_mount(path)[0]} {sequence}")
 
 
 def declare_restored(directory: DataDirectory) -> None:

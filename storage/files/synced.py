@@ -43,6 +43,12 @@ class SyncedMark:
         os.pwrite(self._file, self._packed(sequence), 0)
         self.sequence = sequence
 
+    def make_durable(self) -> int:
+        """Sync the file, and return a sequence number behind which no power cut can take it."""
+        sequence = self.sequence
+        os.fsync(self._file)
+        return sequence
+
     def close(self) -> None:
         os.close(self._file)
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from allsource.storage.files.checkpoint import sweep
 from allsource.storage.files.directory import CHECKPOINTS, INCOMING, DataDirectory
 from allsource.storage.files.durable import DIRECTORY_MODE, flush_drive_cache
+from allsource.storage.files.site import keep_traces
 from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import STORE_ADVICE, Corrupt, DiskFull
 from allsource.storage.model.identity import Identity
@@ -82,6 +83,8 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
             sweep(place)
     mark = SyncedMark(directory.synced, read_only=read_only)
     try:
+        if not (read_only or directory.is_new):
+            keep_traces(directory, mark)
         database = open_recovered(directory.database, options, mark, read_only=read_only)
     except BaseException:
         mark.close()

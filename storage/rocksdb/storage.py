@@ -23,7 +23,7 @@ from allsource.storage.files.directory import CHECKPOINTS, DataDirectory, claim_
 from allsource.storage.files.disk_full import disk_ran_full, means_full
 from allsource.storage.files.durable import explained
 from allsource.storage.files.format import STANDALONE
-from allsource.storage.files.site import is_overwritten, note_start, site_of
+from allsource.storage.files.site import is_overwritten, renew_marker, site_of
 from allsource.storage.interface import Refusal
 from allsource.storage.migration.format1_directory import ConvertedCopy, migrated
 from allsource.storage.model.entry import (
@@ -108,7 +108,7 @@ class RocksStorage(RocksReader):
         self.partition_count = directory.format.partitions
         self._fsync = durability == FSYNC
         self._fault: StorageFault | None = None  # once set, all writes raise it
-        self._closed = False
+        self._closed = self._has_started = False
         self._directory = directory
         self._checkpointing, self._syncing_meta, self._writing = Lock(), Lock(), Lock()
         self._damage: Damage | None = None
@@ -200,7 +200,8 @@ class RocksStorage(RocksReader):
 
     def note_start(self) -> None:
         """See `storage.interface.HasSite`."""
-        note_start(self._directory)
+        renew_marker(self._directory, self._opened.mark)
+        self._has_started = True
 
     def _check_logs(self, partitions: int) -> list[int]:
         """Look for holes in the logs of a database that was just recovered. Returns the partitions that
@@ -713,6 +714,8 @@ class RocksStorage(RocksReader):
             self.pause_gate.run_deferred()
             if self._fault is None:
                 self._finish_writing()
+                if self._has_started:  # a tool must leave the proof of a restore to the next start
+                    self.note_start()
         finally:
             try:
                 self._close_database()

@@ -3,7 +3,7 @@
 import asyncio
 import shutil
 import subprocess
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 
 import pytest
@@ -88,8 +88,7 @@ async def test_a_cursor_raises_only_if_the_copy_lacks_its_events(opened, tmp_pat
     shutil.copytree(saved, data)
     if reboot:
         reboot()
-        for file in data.rglob("STARTED"):
-            file.unlink()
+        forget_starts(data)
     async with opened() as store:
         await write(store.append, "new", 3)
         await check_cursors(store, kept, lost)
@@ -137,6 +136,88 @@ async def test_a_copy_over_the_files_suspends_and_a_change_of_their_mode_does_no
     shell("cp -a saved/. data")
     async with opened() as store:
         await until(store.is_retention_suspended)
+
+
+def overwrite(saved, data):
+    """Like `rsync -a --inplace`, which skips a file with the same size and time."""
+    for file in saved.rglob("*"):
+        target = data / file.relative_to(saved)
+        if file.is_file() and not (target.exists() and stamp(file) == stamp(target)):
+            shutil.copy2(file, target)
+
+
+def stamp(file):
+    return file.stat().st_size, file.stat().st_mtime_ns
+
+
+def forget_starts(directory):
+    """Release 0.13 had no such file."""
+    for file in directory.rglob("STARTED"):
+        file.unlink()
+
+
+@alone
+@pytest.mark.parametrize("taken", ["in the last run", "by 0.13", "by 0.13, which ran again"])
+async def test_a_copy_without_a_marker_of_its_own_suspends(opened, tmp_path, monkeypatch, taken):
+    data, saved = tmp_path / "data", tmp_path / "saved"
+    async with opened() as store:
+        await store.append("order-1", NewEvent.json("Placed"), timers=timeout(1))
+        if taken == "in the last run":
+            copy_running(data, saved)
+            await store.append("order-1", NewEvent.json("Paid"), cancel_timers=["timeout"])
+    if taken != "in the last run":
+        forget_starts(data)
+        shutil.copytree(data, saved)
+        async with opened() as store:
+            await store.append("order-1", NewEvent.json("Paid"), cancel_timers=["timeout"])
+    if taken == "by 0.13":
+        monkeypatch.setattr("allsource.storage.files.site._has_later_start", lambda _: False)
+    elif taken != "in the last run":
+        forget_starts(data)
+    overwrite(saved, data)
+    async with opened() as store:
+        await store.append("order-2", [], timers=timeout(1))
+        await until(store.is_retention_suspended)
+
+
+def copy_running(data, saved):
+    """Copy again until no file has changed meanwhile."""
+    while True:
+        shutil.rmtree(saved, ignore_errors=True)
+        with suppress(OSError):
+            before = {file: stamp(file) for file in data.rglob("*")}
+            shutil.copytree(data, saved)
+            if before == {file: stamp(file) for file in data.rglob("*")}:
+                return
+
+
+@alone
+async def test_a_copy_over_a_crashed_store_refuses_the_cursors_that_it_lacks(opened, tmp_path, monkeypatch):
+    data, saved = tmp_path / "data", tmp_path / "saved"
+    async with opened() as store:
+        await write(store.append, "old", 2)
+        kept = await cursors(store)
+        copy_running(data, saved)
+        await write(store.append, "lost", 2)
+        lost = await cursors(store)
+        monkeypatch.setattr(
+            "allsource.storage.rocksdb.storage.renew_marker", lambda *_: None
+        )  # as in a crash
+    overwrite(saved, data)
+    async with opened() as store:
+        await write(store.append, "new", 3)
+        await check_cursors(store, kept, lost)
+
+
+async def test_a_crash_in_a_start_with_a_change_of_mode_and_a_rename_suspends_nothing(tmp_path):
+    async with open_repository(f"rocksdb://{tmp_path}/old") as store:
+        await store.append("order-1", NewEvent.json("Placed"), timers=timeout(1))
+    data = (tmp_path / "old").rename(tmp_path / "data")
+    (data / "db" / "MANIFEST-000999").touch()
+    for _ in range(2):
+        (data / "SYNCED").chmod(0o600)
+        async with open_repository(f"rocksdb://{data}") as store:
+            assert not await store.is_retention_suspended()
 
 
 @alone
