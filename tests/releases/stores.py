@@ -141,6 +141,13 @@ def contents(directory: Path) -> dict[Path, bytes]:
     return {path.relative_to(directory): path.read_bytes() for path in files}
 
 
+def config_in(directory: Path, *, size: int = 1, partitions: int = 1, **settings: object) -> Path:
+    """The config file of the nodes whose data is in this directory, or will be."""
+    directory.mkdir(exist_ok=True)
+    settings = SETTINGS | {"partitions": partitions, "suspicion_timeout": "3s"} | settings
+    return write_config(directory, CLUSTERS[size], **settings)
+
+
 def config_with_users(directory: Path) -> Path:
     """The config file of one node, with a user whose grants cover only the streams `branch-*`."""
     user = listed("branch", [grant("read", "append", streams="branch-*")])
@@ -184,9 +191,13 @@ async def command(*arguments):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+async def status_of(*words):
+    """Faster than `outcome_of`, but only for commands that can run outside the main thread."""
+    return await asyncio.to_thread(run, list(map(str, words)))
+
+
 async def succeed(*words):
-    """Faster than `command`, but only for commands that can run outside the main thread."""
-    assert await asyncio.to_thread(run, list(map(str, words))) == 0
+    assert await status_of(*words) == 0
 
 
 async def execute(url, script):

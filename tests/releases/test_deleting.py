@@ -13,7 +13,7 @@ from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import is_system_stream
-from tests.releases.builds import RELEASE_0_8, RELEASES, build_of, oldest_and_newest
+from tests.releases.builds import RELEASES, oldest_and_newest
 from tests.releases.stores import Recorded, acknowledged, unpack
 from tests.support.postgres import sql
 
@@ -74,40 +74,22 @@ async def test_the_format_rises_with_the_first_record_that_needs_it(tmp_path):
         assert number() == 17
 
 
-APPEND = """
-import sys
-from allsource import BlockingClient, NewEvent
+def test_a_database_keeps_the_erasures_that_0_8_has_superseded(load_dump, tmp_path):
+    """The export has three events in each stream. Then `a` was erased and deleted. The versions 1 and 2 of
+    `b` and `c` were erased one by one, and `b` was truncated before 2, and before 4."""
+    postgres_url = f"{asyncio.run(load_dump('cases', '0.8-erasures/shop'))}&schema=shop"
 
-with BlockingClient(sys.argv[1], timeout_s=60) as client:
-    for stream in "abc":
-        client.append(stream, [NewEvent.json("T", number) for number in (1, 2, 3)])
-"""
-ERASE_AND_DELETE = """
-import sys
-from allsource import BlockingClient
-
-with BlockingClient(sys.argv[1], timeout_s=60) as client:
-    client.erase("a")
-    client.delete("a")
-    client.erase("b", [1])
-    client.erase("b", [2])
-    client.truncate("b", before=2)
-    client.truncate("b", before=4)
-    client.erase("c", [1])
-    client.erase("c", [2])
-"""
-
-
-def test_a_database_keeps_the_erasures_that_0_8_has_superseded(postgres_url, tmp_path):
     async def forget():
         async with PostgresEventStreamRepository(postgres_url, deduplication_window_s=0) as events:
             await events.scavenge()
 
-    target = [str(tmp_path / "export"), "--node", postgres_url, "--timeout", "60"]
-    old = build_of(RELEASE_0_8)
-    old.run("-c", APPEND, postgres_url)
-    old.allsource("export", *target)
-    old.run("-c", ERASE_AND_DELETE, postgres_url)
+    target = [
+        str(unpack("cases", "0.8-erasures/export", tmp_path)),
+        "--node",
+        postgres_url,
+        "--timeout",
+        "60",
+    ]
     asyncio.run(forget())
     assert run(["import", *target, "--undelete"]) == 0
     with BlockingClient(postgres_url, timeout_s=60) as client:

@@ -10,7 +10,7 @@ import pytest
 
 from allsource import NewEvent, StreamDeleted, TimerFired, open_repository
 from allsource.cli.control.cluster import write_config
-from tests.releases.builds import FORMAT_4, PROGRAMS, WITH_DATABASE, WITH_TABLES, build_of
+from tests.releases.builds import PROGRAMS, WITH_DATABASE, WITH_TABLES
 from tests.releases.stores import CLUSTERS, SETTINGS, running, unpack
 
 pytestmark = pytest.mark.process
@@ -26,9 +26,8 @@ async def check_timers(store):
     assert await store.timers("order-1") == []
 
 
-async def test_a_timer_stays_fired_cancelled_or_pending(tmp_path):
-    address = f"rocksdb://{tmp_path}"
-    build_of(FORMAT_4).run(PROGRAMS / "write_timers.py", address)
+async def test_a_timer_stays_fired_cancelled_or_pending(case):
+    address = f"rocksdb://{case('0.4-repository')}"  # `programs/write_timers.py` wrote it
     async with open_repository(address) as store:
         await check_timers(store)
 

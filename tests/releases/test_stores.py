@@ -145,10 +145,14 @@ async def test_marks_of_format_2_are_kept(load_dump, tmp_path):
             assert await store.get_mark(3, "reader") == ("reader", 7, 2)
 
 
-@pytest.mark.parametrize("value", [{"1": "a", "null": {"2.5": True}}, ["é", "\ud800"]])
-def test_json_that_format_1_stored_is_decoded(value):
-    line = f"from allsource.client import NewEvent; print(NewEvent.json('T', {value!a}).data.hex())"
-    stored = bytes.fromhex(build_of(FORMAT_1).run("-c", line))
+@pytest.mark.parametrize(
+    ("stored", "value"),
+    [
+        (b'{"1":"a","null":{"2.5":true}}', {"1": "a", "null": {"2.5": True}}),
+        (rb'["\u00e9","\ud800"]', ["é", "\ud800"]),
+    ],
+)
+def test_json_that_format_1_stored_is_decoded(stored, value):
     assert Recorded(FORMAT_1, "repository").events[0]._replace(data=stored).json() == value
 
 

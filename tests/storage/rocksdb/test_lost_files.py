@@ -18,7 +18,8 @@ from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt, ForeignDirectory
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.rocksdb.storage import RocksStorage
-from tests.releases.builds import FORMAT_2, build_of
+from tests.releases.builds import FORMAT_2
+from tests.releases.stores import unpack
 from tests.storage.contract import PARTITIONS, check_equal
 from tests.storage.logs import LogModel
 from tests.support.rocksdb import copy_while_open, logged_bytes, open_rocks, record_ends
@@ -96,10 +97,11 @@ def written(tmp_path_factory):
     @cache
     def write(ending: str) -> Path:
         path = tmp_path_factory.mktemp("written") / "data"
-        python = build_of(FORMAT_2).python if ending == FORMAT_2 else [sys.executable]
+        if ending == FORMAT_2:  # that release ran `WRITER`, and was killed
+            return unpack("cases", "0.2-killed", path.parent)
         rounds = [[log.entries[number].record for log in logs()] for number in range(ROUNDS)]
         given = (STREAMS, PAYLOADS) if ending == "repository" else (rounds, PARTITIONS)
-        subprocess.run([*python, "-c", WRITER, path, ending], input=pickle.dumps(given), check=True)
+        subprocess.run([sys.executable, "-c", WRITER, path, ending], input=pickle.dumps(given), check=True)
         return path
 
     return write
