@@ -11,15 +11,8 @@ from allsource.storage.model.partition import DELETIONS
 from tests.node.users import grant
 from tests.releases.builds import PREVIOUS, build_of
 from tests.storage.timer_contract import event, timer
-from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 def with_replaced_timer(cluster):

@@ -6,7 +6,6 @@ import pytest
 
 from allsource import NewEvent
 from allsource.testing.node import MemoryNode
-from tests.support.imports import Commands
 
 
 @pytest.fixture(scope="module")
@@ -16,11 +15,6 @@ def node():
             stream = f"{('order', 'payment', 'other')[number % 3]}-{number % 7}"
             client.append(stream, NewEvent.json("Odd" if number % 2 else "Even", number))
         yield node
-
-
-@pytest.fixture
-def cli(node, tmp_path, capsys):
-    return Commands(node, tmp_path, capsys)
 
 
 def numbers(cli, *arguments):

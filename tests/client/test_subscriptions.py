@@ -3,7 +3,6 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,17 +10,15 @@ import pytest
 from allsource.client import Client, Event, NewEvent
 from allsource.client import feed as following
 from allsource.common.subscriptions.subscription import Subscription
-from tests.support.nodes import Nodes, settings_in
+from tests.support.nodes import Nodes
+from tests.support.server_fixtures import ready_nodes
 
 pytestmark = pytest.mark.long
 
 PATIENCE_S = 60.0
 
 
-@pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    async with Nodes(settings_in(tmp_path, 3)) as nodes:
-        yield nodes
+nodes = ready_nodes(3)
 
 
 @pytest.fixture

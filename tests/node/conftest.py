@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.http_servers import SERVE, OnDatabase, OnNodes, Servers
 from tests.support.samples import slow_unless_sampled
+from tests.toy_service import ToyService
 
 
 @pytest.fixture(scope="module")
@@ -25,6 +26,11 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_itemcollected(item: pytest.Item) -> None:
     if hasattr(item, "callspec") and item.callspec.params.get("servers") == "serve":
         slow_unless_sampled(item, one_in=8)
+
+
+@pytest.fixture
+def service() -> ToyService:
+    return ToyService()
 
 
 @pytest.fixture

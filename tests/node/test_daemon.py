@@ -6,7 +6,6 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -39,14 +38,12 @@ from tests.cluster.live import Route
 from tests.node.members import streams_in, until
 from tests.node.users import write_users
 from tests.support.nodes import Nodes, _quiet, settings_in
+from tests.support.server_fixtures import ready_nodes
 
 __all__ = ["_quiet"]
 
 
-@pytest.fixture
-async def three(tmp_path: Path) -> AsyncIterator[Nodes]:
-    async with Nodes(settings_in(tmp_path, 3)) as nodes:
-        yield nodes
+three = ready_nodes(3)
 
 
 async def test_three_nodes_serve_both_apis(three: Nodes) -> None:

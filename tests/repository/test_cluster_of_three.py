@@ -1,22 +1,16 @@
 """A repository on three nodes, one of which is stopped during writes and reads."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from pathlib import Path
-
-import pytest
 
 from allsource.repository import open_repository
 from allsource.storage.model.events import NewEvent
-from tests.support.nodes import Nodes, settings_in
+from tests.support.nodes import Nodes
+from tests.support.server_fixtures import ready_nodes
 
 STREAMS = [f"s{number}" for number in range(7)]
 
 
-@pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    async with Nodes(settings_in(tmp_path, 3)) as nodes:
-        yield nodes
+nodes = ready_nodes(3)
 
 
 async def test_stopping_a_node_does_not_affect_the_program(nodes: Nodes) -> None:

@@ -60,6 +60,19 @@ def node_or_serve(scope="function", **options):
     return node
 
 
+def ready_nodes(count):
+    """`Nodes` in the test's event loop."""
+
+    @pytest.fixture
+    async def nodes(tmp_path):
+        from tests.support.nodes import Nodes, settings_in
+
+        async with Nodes(settings_in(tmp_path, count)) as nodes:
+            yield nodes
+
+    return nodes
+
+
 def own_postgres(**settings):
     """A PostgreSQL server for the module, apart from the one that `postgres_url` uses."""
 

@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
-import structlog
 from msgspec.structs import replace
 
 from allsource.cli.backup.manifest import BACKUPS
@@ -30,7 +29,6 @@ STREAM_IN = {partition_of(f"s-{number}", PARTITIONS): f"s-{number}" for number i
 
 @pytest.fixture
 async def site(tmp_path, capsys):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site = Site(tmp_path, capsys)
     async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as site.client:
         site.nodes.running["n1"].parts.participation.member.tasks.scavenger.stop()

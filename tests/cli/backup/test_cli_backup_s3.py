@@ -64,7 +64,6 @@ def chains(tmp_path_factory):
             await site.fill(12)
             return [(await site.backup(full=True)).manifest for _ in range(2)]
 
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     before = rfc3339(time.time_ns() // 1000)
     old, new = asyncio.run(take())
     files = {f"shop/{path.relative_to(site.dest)}": content for path, content in site.files().items()}

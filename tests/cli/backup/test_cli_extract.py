@@ -13,7 +13,6 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-import structlog
 import yaml
 
 from allsource import RetentionPolicy, Timer
@@ -135,7 +134,6 @@ class Shop(Site):
 
 @pytest.fixture
 async def shop(tmp_path, capsys, monkeypatch, request):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     shop = Shop(tmp_path, capsys)
     monkeypatch.delenv("ALLSOURCE_SECRET", raising=False)
     monkeypatch.setenv("ALLSOURCE_CONFIG", str(shop.old))

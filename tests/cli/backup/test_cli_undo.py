@@ -5,7 +5,6 @@ from datetime import timedelta
 
 import msgspec
 import pytest
-import structlog
 import yaml
 
 from allsource import RetentionPolicy, Timer
@@ -34,7 +33,6 @@ NIGHTLY = [
 
 @pytest.fixture
 async def site(tmp_path, capsys, monkeypatch):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site = Site(tmp_path, capsys)
     monkeypatch.delenv("ALLSOURCE_SECRET", raising=False)
     monkeypatch.setenv("ALLSOURCE_CONFIG", str(site.old))

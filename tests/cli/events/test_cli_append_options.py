@@ -8,7 +8,6 @@ import pytest
 import requests
 
 from allsource.client import NewEvent
-from tests.support.imports import Commands
 from tests.support.server_fixtures import memory_node
 
 LABELS = ["a/b#c%d,e", "<b>שלום</b>"]
@@ -24,11 +23,6 @@ node = memory_node(scope="module", partitions=2)
 def client(node):
     with node.blocking_client() as client:
         yield client
-
-
-@pytest.fixture
-def cli(node, tmp_path, capsys):
-    return Commands(node, tmp_path, capsys)
 
 
 def post(node, path, body):

@@ -8,7 +8,6 @@ import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
-import structlog
 
 from allsource import NewEvent, Timer, TimerFired
 from allsource.cli.transfer.exporter import export
@@ -22,16 +21,9 @@ from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names,
 from tests.support.backups import Site
 from tests.support.deliveries import OPEN, Handler
 from tests.support.trading import running
-from tests.support.transfers import starting
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 def wait(condition):
@@ -510,7 +502,6 @@ def test_a_timer_that_has_ended_in_a_chain_of_clusters_stays_ended_in_each(start
 
 
 async def test_a_restored_cluster_takes_only_the_later_changes_of_timers_from_an_export(tmp_path, capsys):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site, older, newer = Site(tmp_path, capsys), tmp_path / "older", tmp_path / "newer"
 
     async def run(*arguments):
@@ -758,7 +749,6 @@ def test_a_parquet_export_says_that_it_leaves_timers_out(start, tmp_path):
 
 
 async def test_a_restore_brings_back_the_timers_of_its_time(tmp_path, capsys):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site = Site(tmp_path, capsys)
     async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
         placed = await client.append("a", event(), timers=[timer("payment", NOW), timer("cancelled")])
@@ -783,7 +773,6 @@ async def test_a_restore_brings_back_the_timers_of_its_time(tmp_path, capsys):
 
 
 async def test_a_restore_refuses_to_revive_a_timer_whose_cancellation_was_scavenged(tmp_path, capsys):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site = Site(tmp_path, capsys)
     async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
         for stream in ("paid{t}", "open{t}"):
@@ -805,7 +794,6 @@ async def test_a_restore_refuses_to_revive_a_timer_whose_cancellation_was_scaven
 
 
 async def test_a_restore_works_out_the_timers_whose_records_were_scavenged(tmp_path, capsys):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site, soon = Site(tmp_path, capsys), timedelta(seconds=2)
     async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
         copied = ["stays", "cancelled", "cancelled later", "replaced", "replaced, cancelled later"]
@@ -842,7 +830,6 @@ async def test_a_restore_works_out_the_timers_whose_records_were_scavenged(tmp_p
 
 
 async def test_a_timer_fires_after_a_restore_has_worked_it_out(tmp_path, capsys):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site = Site(tmp_path, capsys)
     async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
         placed = await client.append("a", event(), timers=[timer("payment", timedelta(seconds=5))])

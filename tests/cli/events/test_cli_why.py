@@ -12,7 +12,6 @@ from allsource.common.appending.contexts import only
 from allsource.storage.model.appends.append_context import caused_by
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
-from tests.support.imports import Commands
 
 
 @pytest.fixture(scope="module")
@@ -27,11 +26,6 @@ def node(tmp_path_factory):
 def client(node):
     with node.blocking_client(timeout_s=60) as client:
         yield client
-
-
-@pytest.fixture
-def cli(node, tmp_path, capsys):
-    return Commands(node, tmp_path, capsys)
 
 
 @pytest.fixture

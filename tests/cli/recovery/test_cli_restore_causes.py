@@ -1,7 +1,6 @@
 """After a restore, a group makes the changes of timers that followed the restore point, and no others."""
 
 import pytest
-import structlog
 
 from allsource.config.load import load_settings
 from allsource.storage.model.times import rfc3339
@@ -32,7 +31,6 @@ async def set_by_another(client, orders, name="t"):
 async def test_a_group_repeats_no_change_that_precedes_the_restore_point(
     tmp_path, capsys, history, is_batch
 ):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site = Site(tmp_path, capsys)
     async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
         await set_by_another(client, "d")

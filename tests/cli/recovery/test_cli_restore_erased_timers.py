@@ -1,7 +1,6 @@
 """A restore needs `--undelete` for a timer that was erased after it had ended."""
 
 import pytest
-import structlog
 
 from allsource.config.load import load_settings
 from allsource.storage.model.times import rfc3339
@@ -24,7 +23,6 @@ pytestmark = pytest.mark.long
     ],
 )
 async def test_only_a_timer_that_ended_before_the_erasure_counts(tmp_path, capsys, steps, is_refused):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site = Site(tmp_path, capsys)
     async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
         point = await client.append("a", event(), timers=[timer("t")])

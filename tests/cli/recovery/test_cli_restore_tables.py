@@ -9,7 +9,6 @@ from random import Random
 from unittest.mock import Mock
 
 import pytest
-import structlog
 
 from allsource import RetentionPolicy, Timer
 from allsource.cli.app import run
@@ -110,7 +109,6 @@ def test_workers_report_corrupt_checkpoints_as_one_process_does(tmp_path, monkey
 
 @pytest.mark.process
 async def test_workers_restore_a_backup_as_one_process_does(tmp_path, monkeypatch, capsys):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site, directory = Site(tmp_path, capsys), tmp_path / "new" / "n1"
     async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as site.client:
         await site.client.set_retention([RetentionPolicy("other-", max_count=1)])

@@ -12,17 +12,10 @@ from allsource.cli.transfer.export_format.blanking import lines_in
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
 from tests.node.users import grant
-from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
 
 MARKER = "q8Zr1Lw5Xc7Vb3Nm" * 4
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 def text_of(file):

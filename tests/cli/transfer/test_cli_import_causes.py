@@ -7,15 +7,8 @@ import pytest
 from allsource.storage.model.partition import partition_of
 from tests.support.timer_handlers import command
 from tests.support.transferred_timers import handle_all, pending, set_by_another
-from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 @pytest.mark.parametrize(

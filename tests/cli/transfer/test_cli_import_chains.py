@@ -11,15 +11,8 @@ from allsource import NewEvent
 from allsource.cli.transfer.destination import Destination
 from allsource.client import InvalidRequest, QueueFull
 from tests.support.imports import event
-from tests.support.transfers import starting
 
 BEGIN = datetime(2024, 3, 1, tzinfo=UTC)
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 def history(streams, first=0):

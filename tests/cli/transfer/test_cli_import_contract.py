@@ -10,7 +10,6 @@ from allsource import NewEvent, Timer
 from allsource.cli.transfer.destination import Destination
 from allsource.storage.model.errors import InvalidRequest
 from tests.support.imports import NAMED, cli, event, lines, refused, remove
-from tests.support.transfers import starting
 
 __all__ = ["cli"]
 
@@ -28,12 +27,6 @@ def days(*numbers):
 
 def numbers(cli):
     return [int(data["no"]) for data in cli.data()]
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 def test_1_an_event_is_identified_by_its_own_id_or_by_stream_type_and_field(cli):

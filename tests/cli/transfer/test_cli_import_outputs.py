@@ -15,15 +15,8 @@ from allsource.common.appending.outputs import batch_handler
 from allsource.storage.model.events import new_event_id
 from tests.foreign import in_one_part
 from tests.support.samples import slow_after
-from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 def outputs(*numbers):

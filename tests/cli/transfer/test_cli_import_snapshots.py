@@ -4,18 +4,11 @@ import pytest
 
 from allsource import NewEvent
 from allsource.storage.model.stream_names.snapshots import SNAPSHOT, stream_of_snapshots
-from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
 
 SNAPSHOTS = stream_of_snapshots("order-1", "Order", is_scoped=False)
 OPTIONS = ["", "--undelete", "--undelete-unverified", "--behind", "--behind --undelete", "--partial"]
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 def take(cluster, *states):

@@ -45,19 +45,13 @@ from allsource.typed import Aggregate, EventTypes, Typed
 from tests.node.users import grant
 from tests.outbox.shop import Shop
 from tests.support.postgres import sql
-from tests.support.transfers import in_database, starting
+from tests.support.transfers import in_database
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.postgres
 
 PASSWORD = "not-to-be-printed"
 PARTITIONS = 4
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 @pytest.fixture

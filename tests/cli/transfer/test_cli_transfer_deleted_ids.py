@@ -20,15 +20,8 @@ from tests.node.users import grant
 from tests.storage.timer_contract import NEVER
 from tests.support.timer_handlers import command
 from tests.support.transferred_timers import handle_all, pending, set_by_another
-from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 def output(number, type_="Out"):

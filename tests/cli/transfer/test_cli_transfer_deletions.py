@@ -17,16 +17,10 @@ from allsource.cli.transfer.importer import importing, piped
 from allsource.cli.transfer.stream_state import stream_marks
 from allsource.storage.model.partition import deletions_stream
 from tests.node.users import grant, token_of
-from tests.support.transfers import in_database, starting
+from tests.support.transfers import in_database
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 @pytest.fixture

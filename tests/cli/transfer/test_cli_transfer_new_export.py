@@ -7,18 +7,11 @@ import pytest
 from allsource import NewEvent
 from allsource.storage.model.events import new_event_id
 from tests.foreign import in_one_part
-from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
 
 MAY_REMAIN = "may remain in 1 stream, such as 's'"
 ONLY_A = ("--type", "a")
-
-
-@pytest.fixture
-def start(tmp_path, capsys):
-    with starting(tmp_path, capsys) as start:
-        yield start
 
 
 def append(cluster, *names):

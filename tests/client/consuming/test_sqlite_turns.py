@@ -8,27 +8,25 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from allsource.client import Backoff, NewEvent, SqliteTable
-from allsource.client.consuming import consumer, outages
+from allsource.client.consuming import outages
 from allsource.client.read_models import sqlite_turns
 from allsource.client.read_models.sqlite_driver import _sqlite_transaction
-from allsource.cluster.consumer_groups import coordinator
-from allsource.testing.node import MemoryNode
 from tests.support.databases import SQLITE3, SQLITE_MODES
+from tests.support.server_fixtures import memory_node
 from tests.waiting import DEADLINE_S, until
 
 NUMBERS = list(range(12))
 
 
+node = memory_node(partitions=4, beat_s=0.05, settling_us=50_000)
+
+
 @pytest.fixture
-async def client(monkeypatch):
-    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
+async def client(client, monkeypatch):
     monkeypatch.setattr(outages, "MOST_S", 0.05)
-    with MemoryNode(partitions=4) as node:
-        async with node.client(timeout_s=60) as client:
-            for number in NUMBERS:
-                await client.append(f"s-{number}", NewEvent.json("T", number))
-            yield client
+    for number in NUMBERS:
+        await client.append(f"s-{number}", NewEvent.json("T", number))
+    return client
 
 
 @pytest.fixture

@@ -11,7 +11,6 @@ from typing import Any
 
 import aiohttp
 import pytest
-import structlog
 
 from allsource.client import AccessDenied, Client, NewEvent, Unavailable
 from allsource.client.consuming.overload import Overload
@@ -173,7 +172,6 @@ class Limited:
 
 @pytest.fixture
 async def node(servers: Servers, tmp_path: Path) -> AsyncIterator[Limited]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     limited = Limited(servers, tmp_path, connections=3)
     await limited.nodes.start()
     await limited.nodes.ready()
@@ -279,7 +277,6 @@ async def test_requests_beyond_the_in_flight_limit_wait(node: Limited) -> None:
 @pytest.mark.needs_nodes("three nodes")
 async def test_the_tag_quota_applies_through_any_node(servers: Servers, tmp_path: Path) -> None:
     """The quota also holds under any leader, because the sum is stored in the log."""
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     limited = Limited(servers, tmp_path, 3, tag_bytes="4KiB")
     await limited.nodes.start()
     await limited.nodes.ready()

@@ -1,7 +1,6 @@
 """`$audit` on real nodes: authorized users can read an action on one node from every node."""
 
 import json
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -12,15 +11,13 @@ from allsource.client import AccessDenied, Client, ConnectionRefused, InvalidReq
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.nodes import Nodes, settings_in
+from tests.support.server_fixtures import ready_nodes
 
 AUDIT = "/v1/streams/$audit/events"
 PATIENCE_S = 60.0
 
 
-@pytest.fixture
-async def three(tmp_path: Path) -> AsyncIterator[Nodes]:
-    async with Nodes(settings_in(tmp_path, 3)) as nodes:
-        yield nodes
+three = ready_nodes(3)
 
 
 def audit_rows(page: dict[str, Any]) -> list[tuple[str, ...]]:

@@ -40,11 +40,6 @@ def event(**more: Any) -> dict[str, Any]:
 
 
 @pytest.fixture
-def service() -> ToyService:
-    return ToyService()
-
-
-@pytest.fixture
 def missing() -> list[str]:
     """The reasons why the node is not ready."""
     return []

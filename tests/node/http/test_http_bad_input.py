@@ -28,11 +28,6 @@ Http = TestClient[Any, Any]
 
 
 @pytest.fixture
-def service() -> ToyService:
-    return ToyService()
-
-
-@pytest.fixture
 async def http(service: ToyService) -> AsyncIterator[Http]:
     app = make_app(
         service, limits=SMALL, health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list)

@@ -17,11 +17,6 @@ JSON = {"Content-Type": "application/json"}
 
 
 @pytest.fixture
-def service() -> ToyService:
-    return ToyService()
-
-
-@pytest.fixture
 async def http(service: ToyService) -> AsyncIterator[Http]:
     app = make_app(
         service,

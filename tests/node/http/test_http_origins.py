@@ -71,11 +71,6 @@ def test_anything_else_is_an_error_that_shows_the_form(value: str, tmp_path: Pat
 
 
 @pytest.fixture
-def service() -> ToyService:
-    return ToyService()
-
-
-@pytest.fixture
 async def http(tmp_path: Path, service: ToyService) -> AsyncIterator[Http]:
     """A node that requires a token, and has no console."""
     app = make_app(
