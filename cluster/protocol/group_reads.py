@@ -15,8 +15,9 @@ from allsource.cluster.protocol.requests import (
     ReadRequest,
     ReadStream,
     StreamPage,
+    StreamsPage,
+    of_types,
 )
-from allsource.storage.engine import Asking, events, streams_in
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.stream_names.group_filter import GroupFilter
@@ -42,7 +43,7 @@ class GroupReads:
         *,
         local: bool = False,
     ) -> None:
-        self._ask, self._engine = ask, Asking(ask, partition_count)
+        self._ask = ask
         self.partition_count = partition_count
         self._local = local
 
@@ -52,8 +53,14 @@ class GroupReads:
 
     async def groups_in(self, partition: int) -> list[str]:
         """The groups whose own streams are in this partition, including deleted ones."""
-        infos = streams_in(self._engine, ListStreams(partition, GROUPS, "", _PAGE, local=self._local))
-        return [name async for info in infos if (name := group_of_stream(info.stream))]
+        names, after = list[str](), ""
+        while True:
+            page: StreamsPage = await self._ask(
+                ListStreams(partition, GROUPS, after, _PAGE, local=self._local)
+            )
+            names += filter(None, (group_of_stream(info.stream) for info in page.streams))
+            if not (after := page.next_after):
+                return names
 
     async def assignment(self, group: str) -> MemberShare:
         """Which members hold the group's partitions."""
@@ -71,15 +78,21 @@ class GroupReads:
         return mark
 
     async def read_stream(
-        self, stream: str, *, from_version: int | None = None, limit: int = _PAGE, backward: bool = False
+        self,
+        stream: str,
+        *,
+        from_version: int | None = None,
+        limit: int = _PAGE,
+        backward: bool = False,
+        types: tuple[str, ...] = (),
     ) -> _Page:
         """One page of a stream."""
         page: StreamPage = await self._ask(
-            ReadStream(stream, from_version or 0, limit, not backward, local=self._local)
+            ReadStream(stream, from_version or 0, limit, not backward, types, local=self._local)
         )
-        return _Page(page.events(), page.next_from, page.current_version)
+        return _Page(of_types(page.events(), types, ()), page.next_from, page.current_version)
 
-    def stream(
+    async def stream(
         self,
         stream: str,
         *,
@@ -89,5 +102,9 @@ class GroupReads:
         page: int = _PAGE,
     ) -> AsyncGenerator[Event]:
         """The events of a stream."""
-        read = ReadStream(stream, from_version or 0, page, not backward, tuple(types), local=self._local)
-        return events(self._engine, read)
+        while from_version != 0:
+            events, from_version, _ = await self.read_stream(
+                stream, from_version=from_version, limit=page, backward=backward, types=tuple(types)
+            )
+            for event in events:
+                yield event
