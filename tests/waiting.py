@@ -14,12 +14,13 @@ DEADLINE_S = 60.0
 
 async def until(condition: Callable[[], bool], what: str = "", pause_s: float = 0.001) -> None:
     """Return as soon as `condition()` holds; fail at the deadline. A costly condition, such as one that
-    connects to a database, needs a longer pause."""
+    connects to a database, needs a longer pause. In a long wait, a short pause grows to 5 ms."""
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + DEADLINE_S
+    began = loop.time()
     while not condition():
-        assert loop.time() < deadline, f"waited {DEADLINE_S:g} s in vain {what}"
-        await asyncio.sleep(pause_s)
+        waited_s = loop.time() - began
+        assert waited_s < DEADLINE_S, f"waited {DEADLINE_S:g} s in vain {what}"
+        await asyncio.sleep(max(pause_s, min(waited_s / 10, 0.005)))
 
 
 def block_calls(

@@ -39,7 +39,7 @@ def cluster_command(monkeypatch, capsys, tmp_path):
 
 
 async def test_a_removal_is_shown_cancelled_and_sped_up(tmp_path, cluster_command):
-    file = settings_in(tmp_path, 4, partitions=2, heartbeat_interval_ms=50)
+    file = settings_in(tmp_path, 4, partitions=2)
     async with Nodes(replace(file, storage=replace(file.storage, catch_up_bytes_per_s=CRAWL))) as nodes:
         async with nodes.client() as client:
             for stream in streams_in(0, 12, partitions=2):
@@ -91,7 +91,7 @@ async def test_apply_waits_for_a_new_node_that_is_lost_until_it_starts(
     tmp_path, cluster_command, monkeypatch
 ):
     four, shown = (
-        settings_in(tmp_path, 4, partitions=4, heartbeat_interval_ms=50, reassign_after_ms=1000),
+        settings_in(tmp_path, 4, partitions=4, reassign_after_ms=1000),
         [],
     )
     monkeypatch.setattr(command._Screen, "show", lambda _, now, **__: shown.append(now))
@@ -114,7 +114,7 @@ async def test_apply_waits_for_a_new_node_that_is_lost_until_it_starts(
 
 @pytest.mark.long
 async def test_the_reports_during_a_repair_do_not_count_on_the_lost_node(tmp_path, cluster_command):
-    file = settings_in(tmp_path, 4, partitions=1, heartbeat_interval_ms=50, reassign_after_ms=1000)
+    file = settings_in(tmp_path, 4, partitions=1, reassign_after_ms=1000)
     async with Nodes(replace(file, storage=replace(file.storage, catch_up_bytes_per_s=CRAWL))) as nodes:
         async with nodes.client() as client:
             for _ in range(12):
@@ -133,7 +133,7 @@ async def test_a_pause_holds_a_removal_across_a_restart_and_a_cordon_still_ends(
     async def status():
         return json.loads(await cluster_command(nodes.settings, "status --json"))
 
-    async with running(tmp_path, 4, partitions=4, heartbeat_interval_ms=50) as nodes:
+    async with running(tmp_path, 4, partitions=4) as nodes:
         await cluster_command(nodes.settings, "pause")
         assert "cluster resume" in await cluster_command(nodes.settings, "remove n3 --yes --no-wait")
         await nodes.stop()

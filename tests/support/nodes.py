@@ -28,11 +28,14 @@ DEADLINE_S = 60.0
 """Wall-clock time limit, enough for three complete in-process nodes on a busy machine."""
 SUSPICION_TIMEOUT_MS = 3000
 """Long, so that a busy machine deposes no leader. A test of failure detection sets its own."""
+HEARTBEAT_INTERVAL_MS = 50
+"""A node runs all its monitors once in each interval, so a shorter one makes waiting tests costly."""
 
 
 def settings_in(directory: Path, nodes: int, **others: Any) -> Settings:
     ports = free_ports(2 * nodes)
     others.setdefault("suspicion_timeout_ms", SUSPICION_TIMEOUT_MS)
+    others.setdefault("heartbeat_interval_ms", HEARTBEAT_INTERVAL_MS)
     return replace(
         settings_for(nodes),
         storage=StorageSettings(backend="rocksdb", write_buffer_bytes=1 << 20),

@@ -33,7 +33,7 @@ STREAMS = [streams_in(partition, 1)[0] for partition in range(8)]
 
 @asynccontextmanager
 async def three_nodes(tmp_path, **settings):
-    async with Nodes(replace(settings_in(tmp_path, 3, **settings), heartbeat_interval_ms=50)) as nodes:
+    async with Nodes(settings_in(tmp_path, 3, **settings)) as nodes:
         await nodes.shows("n1", lambda view: view["map_version"])
         await append_to_all(nodes)
         async with asyncio.timeout(120):

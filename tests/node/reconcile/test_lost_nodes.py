@@ -2,7 +2,6 @@
 
 import asyncio
 from collections import Counter
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -81,7 +80,7 @@ async def test_no_warning_advises_removing_a_node_that_a_quorum_needs():
 
 @pytest.mark.long
 async def test_a_lost_node_is_replaced_and_gets_its_share_and_the_erasures_when_it_returns(tmp_path):
-    nodes = Nodes(replace(settings_in(tmp_path, 4, reassign_after_ms=1000), heartbeat_interval_ms=50))
+    nodes = Nodes(settings_in(tmp_path, 4, reassign_after_ms=1000))
     streams = [streams_in(partition, 1)[0] for partition in range(8)]
 
     async def all_show(condition):
