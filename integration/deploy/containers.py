@@ -76,6 +76,10 @@ class Network:
         self._write_hosts()
 
     def open(self) -> None:
+        # A command writes bytecode under its umask of 077. A container's user could not read that, and
+        # would compile those modules at each start.
+        if sys.pycache_prefix:
+            attempt("chmod", "-R", "a+rX", sys.pycache_prefix)
         self._add(self._name)
         self._ip(self._name, "link add br0 type bridge", "address add 10.89.0.254/24 dev br0")
         self._ip(self._name, "link set br0 up")
