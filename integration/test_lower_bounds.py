@@ -41,20 +41,31 @@ SMOKE_TESTS = (
     "tests/node/http/test_http_reference.py",
     "tests/node/observe/test_certificate_watch.py",
     "tests/storage/test_process_log.py",
-    "tests/node/observe/test_prometheus.py",
+    "tests/node/observe/test_prometheus.py::test_a_node_samples_every_gauge_with_the_labels_of_the_table",
+    "tests/node/observe/test_prometheus.py::test_the_exposition_has_the_samples_and_the_storage_metrics",
+    "tests/node/observe/test_prometheus.py::test_the_exposition_reports_what_was_recorded",
     "tests/outbox/test_alembic.py",
     "tests/outbox/test_django.py::test_migrate_append_and_relay",
     "tests/outbox/test_django_isolation.py::test_another_store_is_refused[pytest]",
     "tests/outbox/test_writer.py::test_every_connection",
     "tests/pyeventsourcing/test_postgres.py",
     "tests/storage/model/test_entry.py",
-    "tests/storage/postgres/test_postgres_schema.py",
+    "tests/storage/postgres/test_postgres_schema.py::test_a_migration_that_fails_leaves_nothing",
+    "tests/storage/postgres/test_postgres_schema.py::test_a_missing_database",
+    "tests/storage/postgres/test_postgres_schema.py::test_an_older_schema_is_brought_up_to_date",
+    "tests/storage/postgres/test_postgres_schema.py::test_an_unreachable_server",
+    "tests/storage/postgres/test_postgres_schema.py::test_partition_stats",
+    "tests/storage/postgres/test_postgres_schema.py::test_urls_are_parsed",
     "tests/telemetry",
     "tests/testing/test_frozen_clock.py::test_moving_the_frozen_clock_fires_timers",
     "tests/typed/test_codecs.py",
     "tests/typed/test_equal_retries.py",
-    "tests/typed/test_exact_snapshots.py",
-    "tests/typed/test_generated_classes.py",
+    "tests/typed/test_exact_snapshots.py::test_a_model_remembers_which_fields_were_set",
+    "tests/typed/test_exact_snapshots.py::test_a_shape_has_the_classes_that_a_field_names_indirectly",
+    "tests/typed/test_exact_snapshots.py::test_an_inexact_state_is_loaded_from_its_events_with_one_warning",
+    "tests/typed/test_exact_snapshots.py::test_an_ordinary_state_comes_back_exactly_from_its_snapshot",
+    "tests/typed/test_generated_classes.py::test_a_load_gives_the_same_state_with_and_without_snapshots",
+    "tests/typed/test_generated_classes.py::test_an_accepted_event_reads_back_with_every_field",
     "tests/typed/test_registry.py",
     "tests/typed/test_store.py",
     "tests/typed/test_whole_values.py",
@@ -64,6 +75,7 @@ FURTHER_TESTS = (
     "tests/cli/transfer/test_cli_parquet.py",
     "tests/config",
     "tests/node/observe",
+    "tests/storage/postgres/test_postgres_schema.py",
     "tests/typed",
 )
 """For `scripts/test --all`."""
@@ -115,7 +127,8 @@ def assert_tests_pass(directory: Path, *arguments: str) -> None:
 def test_the_smoke_tests_pass_with_the_oldest_dependencies(tmp_path):
     installed, bounds = install("lower-bounds", tmp_path), lower_bounds()
     assert {name: installed.get(name) for name in bounds} == bounds, "run scripts/lock --keep"
-    further = FURTHER_TESTS if os.environ.get(ALL_VARIABLE) else ("-m", "not slow and not tooling")
+    fewer = ("-m", "not slow and not tooling", "--hypothesis-profile=quick")
+    further = FURTHER_TESTS if os.environ.get(ALL_VARIABLE) else fewer
     of_botocore = "-Wignore:datetime.datetime.utcnow:DeprecationWarning"
     assert_tests_pass(tmp_path, of_botocore, *SMOKE_TESTS, *further)
 

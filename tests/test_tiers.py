@@ -84,3 +84,17 @@ def test_the_quick_selection_has_its_modules_and_every_completeness_check(tmp_pa
 def test_a_selection_names_existing_paths(name: str) -> None:
     paths = [path.partition("::")[0] for path in selections.paths_of(name)]
     assert [path for path in paths if not (tiers.ROOT / path).exists()] == []
+
+
+def test_a_matrix_keeps_each_value_and_its_regression_cases(tmp_path: Path, monkeypatch) -> None:
+    source = """
+@pytest.mark.each_value
+@pytest.mark.parametrize("engine", "xy")
+@pytest.mark.parametrize("rule", [*"abcd", pytest.param("r", marks=pytest.mark.regression)])
+def test_matrix(rule, engine): ...
+"""
+    monkeypatch.setitem(TREE, "tests/test_matrix", source)
+    selected, _ = collect(tmp_path, "-m", "not slow", "tests/test_matrix.py")
+    cells = sorted(name.removeprefix("test_matrix[").removesuffix("]") for name in selected)
+    assert [cell[0] for cell in cells] == [*"abcdrr"]
+    assert len(collect(tmp_path, "tests/test_matrix.py")[0]) == 10

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import settings
 
 from tests.selections import SELECTIONS, paths_of
-from tests.support.samples import amount
+from tests.support.samples import amount, thin_out_matrices
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -47,7 +47,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--selection", choices=SELECTIONS, help="run a list of tests/selections.py")
 
 
+class _Matrices:
+    @pytest.hookimpl(tryfirst=True)  # before `-m` deselects the slow tests
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        thin_out_matrices(items)
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(_Matrices())
+    config.addinivalue_line("markers", "each_value: CI runs each value, and not each combination")
     for name, meaning in (NEEDS | ALWAYS_QUICK).items():
         config.addinivalue_line("markers", f"{name}: {meaning}")
     if name := config.getoption("selection"):

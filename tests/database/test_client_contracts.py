@@ -85,6 +85,7 @@ class TestBlockingClient(CallsContract):
             yield Awaited(client)
 
 
+@pytest.mark.each_value  # the repository runs the same contract on the same engine
 class TestDeletion(OnADatabase, DeletionContract):
     @pytest.fixture
     def scavenge(self, backend):

@@ -173,6 +173,16 @@ def oldest_and_newest(commits: Sequence[str]) -> list[Any]:
     return [pytest.param(one, marks=[pytest.mark.slow] * (one in commits[1:-1])) for one in commits]
 
 
+def alternating(commits: Sequence[str], first: str, second: str) -> list[Any]:
+    """For `parametrize`: each release with two kinds of store. CI runs both kinds for the oldest and the
+    newest release, and alternates between them for the others."""
+    return [
+        pytest.param(one, kind, marks=[pytest.mark.slow] * (one in commits[1:-1] and at % 2 != turn))
+        for at, one in enumerate(commits)
+        for turn, kind in enumerate((first, second))
+    ]
+
+
 def upgrade(cluster: ClusterProcess, *node_ids: str) -> None:
     """Make these stopped nodes (all, if none is named) run today's code from their next start."""
     today = ClusterProcess(cluster.config).nodes

@@ -10,7 +10,7 @@ import pytest
 
 from allsource import NewEvent, StreamDeleted, TimerFired, open_repository
 from allsource.cli.control.cluster import write_config
-from tests.releases.builds import PROGRAMS, WITH_DATABASE, WITH_TABLES
+from tests.releases.builds import PROGRAMS, WITH_DATABASE, WITH_TABLES, alternating
 from tests.releases.stores import CLUSTERS, SETTINGS, running, unpack
 
 pytestmark = pytest.mark.process
@@ -50,8 +50,9 @@ async def test_timers_and_deletions_of_log_format_5_are_kept(commit, backend, lo
             await store.append("closed", NewEvent.json("Later"))
 
 
-@pytest.mark.parametrize("name", ["application", "postgres-application"])
-@pytest.mark.parametrize("commit", WITH_TABLES)
+@pytest.mark.parametrize(
+    ("commit", "name"), alternating(WITH_TABLES, "application", "postgres-application")
+)
 async def test_an_application_continues_with_its_outbox_and_its_read_model(
     commit, name, load_dump, tmp_path
 ):

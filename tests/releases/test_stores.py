@@ -38,6 +38,7 @@ from tests.releases.builds import (
     PREVIOUS,
     PROGRAMS,
     RELEASES,
+    alternating,
     build_of,
     oldest_and_newest,
 )
@@ -242,8 +243,7 @@ async def test_a_killed_format_1_cluster_starts_on_this_version(size, tmp_path):
         assert (await client.read_stream("order-0", backward=True)).events[0].type == "Later"
 
 
-@pytest.mark.parametrize("name", ["cluster-3", "postgres-cluster"])
-@pytest.mark.parametrize("commit", RELEASES[1:])
+@pytest.mark.parametrize(("commit", "name"), alternating(RELEASES[1:], "cluster-3", "postgres-cluster"))
 async def test_a_killed_cluster_starts_on_this_version(commit, name, tmp_path, load_dump):
     if name == "cluster-3":
         config = write_config(unpack(commit, name, tmp_path), CLUSTERS[3], **SETTINGS)

@@ -4,6 +4,7 @@
 """
 
 import os
+from collections import defaultdict
 from collections.abc import Iterable
 from random import Random
 from typing import Any
@@ -41,3 +42,22 @@ def slow_unless_sampled(item: pytest.Item, one_in: int) -> None:
     name of a case decides, so a new test does not change the sample of the others."""
     if Random(item.name).randrange(one_in) and not item.get_closest_marker("regression"):
         item.add_marker("slow")
+
+
+def thin_out_matrices(items: Iterable[pytest.Item]) -> None:
+    """Mark cases of the tests with the marker `each_value` as slow. The remaining cases have each value of
+    each parametrization, and include those with the marker `regression`."""
+    matrices = defaultdict(list)
+    for item in items:
+        is_candidate = item.get_closest_marker("each_value") and not item.get_closest_marker("slow")
+        if is_candidate and hasattr(item, "callspec"):
+            matrices[item.parent, item.originalname].append(item)
+    for cases in matrices.values():
+        # Each test gets other combinations, which do not depend on the order of the run.
+        cases.sort(key=lambda case: Random(case.name).random())
+        values = {case: set(enumerate(case.callspec._idlist)) for case in cases}
+        kept = [case for case in cases if case.get_closest_marker("regression")]
+        while missing := set().union(*values.values()).difference(*map(values.get, kept)):
+            kept.append(max(cases, key=lambda case: len(values[case] & missing)))
+        for case in set(cases).difference(kept):
+            case.add_marker("slow")

@@ -37,7 +37,7 @@ from tests.support.databases import EVERY_KIND, ON_POSTGRES, projection
 from tests.typed.orders import OrderPaid, order_types
 from tests.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.each_value]
 
 PARTITIONS = 2
 ADA, BOB, *_ = (name for n in range(20) if partition_of(name := f"c-{n}", PARTITIONS) == 0)

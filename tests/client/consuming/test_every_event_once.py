@@ -30,7 +30,7 @@ from tests.support.stores import on_a_node
 from tests.typed.orders import order_types
 from tests.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.each_value]
 
 NARROW, WIDE = ("Paid",), ("Paid", "Refunded")
 STREAMS = [f"order-{number}" for number in range(6)]

@@ -34,7 +34,7 @@ from tests.support.databases import InThread, projection
 from tests.support.server_fixtures import own_postgres
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.each_value]
 
 EVENTS, FAILING = 5, 3
 """One event fails once, so a read model also rolls back the calls before it."""
