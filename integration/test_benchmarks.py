@@ -149,6 +149,15 @@ def test_single_appends_are_replayed_and_a_node_is_replaced(scratch):
 
 
 @pytest.mark.slow
+def test_a_service_on_a_directory_is_measured_beside_the_library(scratch):
+    options = ("--rounds", "1", "--seconds", "0.2", "--events", "100")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "service", *options)
+    ratios = [float(line.split(" | ")[3]) for line in table.splitlines()[2:]]
+    assert [ratio > 0 for ratio in ratios] == [True] * 3
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.slow
 def test_the_embedded_store_is_measured_beside_its_peers(scratch):
     options = ("--rounds", "1", "--seconds", "0.2", "--workload", "writer", "queries-400")
     table = run(sys.executable, ROOT / "scripts/bench.py", "embedded", *options)

@@ -30,6 +30,7 @@ NAMES = (
     "sizing",
     "upkeep",
     "embedded",
+    "service",
     "queue",
     "idle",
     "stalls",

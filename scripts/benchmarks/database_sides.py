@@ -118,6 +118,20 @@ def application(host: str) -> Application[UUID]:
     return Application({"PERSISTENCE_MODULE": "eventsourcing.postgres", "POSTGRES_HOST": host, **login})
 
 
+def book_until(source: Application[UUID], end: float) -> list[float]:
+    """`ClientSide.commands` with the library."""
+    ended: list[float] = []
+    while time.monotonic() < end:
+        if len(ended) % SHORT_EVENTS == 0:
+            account = Account()
+        else:
+            account = source.repository.get(account.id)
+            account.book(-1 if account.balance else 1)
+        source.save(account)
+        ended.append(time.monotonic())
+    return ended
+
+
 class LibrarySide:
     """Like `ClientSide`. The library blocks, so each caller has a thread, in which it is also timed."""
 
@@ -126,19 +140,7 @@ class LibrarySide:
         self._threads = ThreadPoolExecutor(max(COMMAND_CALLERS))
 
     async def commands(self, end: float) -> list[float]:
-        return await asyncio.wrap_future(self._threads.submit(self._commands, end))
-
-    def _commands(self, end: float) -> list[float]:
-        ended: list[float] = []
-        while time.monotonic() < end:
-            if len(ended) % SHORT_EVENTS == 0:
-                account = Account()
-            else:
-                account = self._application.repository.get(account.id)
-                account.book(-1 if account.balance else 1)
-            self._application.save(account)
-            ended.append(time.monotonic())
-        return ended
+        return await asyncio.wrap_future(self._threads.submit(book_until, self._application, end))
 
     async def append(self) -> tuple[str, float]:
         return await asyncio.wrap_future(self._threads.submit(self._append))

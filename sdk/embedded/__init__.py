@@ -10,5 +10,5 @@ Modules
 
 Constraints
     The client loads `dispatch` by name, because its static imports must not reach a backend.
-    The engine is used only in its own thread. It opens no port.
+    The engine is used in its own thread, or while that is idle. It opens no port.
 """

@@ -2,16 +2,23 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 from allsource.client.arguments import DatabaseUse
+from allsource.client.calls import Call
 from allsource.client.inflight import InflightLimit
+from allsource.cluster.protocol.requests import LookupIds, ReadMark, ReadStream, Result
 from allsource.config.schema import Limits
 from allsource.database.forwarding import ServiceDispatcher
+from allsource.database.serving import Outcome
 from allsource.embedded.service import EmbeddedService
 from allsource.embedded.sharing import SharedStore, parse_address, shared_store
 from allsource.storage.embedded.log_engine import LogEngine
 from allsource.storage.model.clock import HybridClock
-from allsource.storage.model.errors import Unavailable
+from allsource.storage.model.errors import AllsourceError, NotFound, StreamDeleted, Unavailable
+
+_SHORT_READS = (ReadStream, LookupIds, ReadMark)
 
 
 def check_address(url: str) -> None:
@@ -45,8 +52,8 @@ class EmbeddedDispatcher(ServiceDispatcher):
         self._forget_end = store.thread.at_end(self._on_thread_end)
 
     async def _join(self, store: SharedStore) -> bool:
-        async def join() -> bool:
-            if has_joined := await store.join(self, self._address, self._use):
+        async def join() -> bool:  # a cancelled opening would keep the directory locked for a while
+            if has_joined := await asyncio.shield(store.join(self, self._address, self._use)):
                 self.partitions = store.engine.partition_count
             return has_joined
 
@@ -58,6 +65,27 @@ class EmbeddedDispatcher(ServiceDispatcher):
             if store.has_ended:  # its last client has stopped its thread
                 return False
             raise
+
+    def _send(self, call: Call) -> None:
+        """Waking the store's thread costs several times as much as a command's reads, so the client makes
+        them itself while that thread is idle."""
+        outcome = None
+        if self._thread is not None and not self._unsent and type(call.request) in _SHORT_READS:
+            outcome = self._thread.while_idle(partial(self._read_at_once, call.request))
+        if outcome is None:
+            super()._send(call)
+        else:  # later, or a loop of reads would starve the other tasks
+            self._unsettled.add(call)
+            self._loop.call_soon(self._finish, call, outcome)
+
+    def _read_at_once(self, read: Any) -> Outcome | None:
+        try:
+            result: Result | None = self.engine.read_at_once(read)
+        except (NotFound, StreamDeleted) as error:
+            return error
+        except AllsourceError:  # the service decides about a retry
+            return None
+        return result
 
     async def wait_closed(self) -> None:
         store, self._store = self._store, None

@@ -15,6 +15,7 @@ Nothing is closed at exit, so that every `atexit` handler can still make calls. 
 returned is already durable.
 """
 
+import _thread
 import asyncio
 import logging
 import os
@@ -102,6 +103,9 @@ class LoopThread:
         `request` and `stop` wait for a loop that is blocked, and so cannot enforce any timeout. If it
         `is_shared`, other loop threads wait for it, so a finalizer in it never waits for one of them."""
         self._is_shared = is_shared
+        self._busy = threads.unpatched(_thread, "allocate_lock")()
+        """Held, except while a shared loop waits for work. Only the loop ever waits for it."""
+        self._busy.acquire()
         self._called = called
         self._stall_s = stall_s
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -174,6 +178,17 @@ class LoopThread:
         if (refusal := self._refusal()) is not None:
             raise refusal
         self._post(callback, *arguments)
+
+    def while_idle[T](self, call: Callable[[], T]) -> T | None:
+        """Make a call in this thread if a shared loop is idle, and keep it idle meanwhile. Otherwise return
+        None. The call may use what belongs to the loop, except for asyncio's objects."""
+        if self._is_left_behind or not self._busy.acquire(False):
+            return None
+        try:
+            with threads.working_for(self):
+                return call()
+        finally:
+            self._busy.release()
 
     def wait[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run a call and wait for its result, for as long as the loop's thread lives. Raises `Unavailable`
@@ -333,6 +348,15 @@ class LoopThread:
 
     # -- in the thread
 
+    def _idle(self, select: Callable[[float | None], object], timeout_s: float | None) -> object:
+        if timeout_s == 0:
+            return select(0)
+        self._busy.release()
+        try:
+            return select(timeout_s)
+        finally:
+            self._busy.acquire()
+
     def _run(self, started: threads.Wakeup) -> None:
         try:
             loop = self._loop = _Loop()  # here, because gevent binds sockets to the creating thread
@@ -341,6 +365,9 @@ class LoopThread:
             return
         finally:
             started.set()
+        if self._is_shared:
+            selector = vars(loop)["_selector"]
+            selector.select = partial(self._idle, selector.select)
         try:
             if not self._ended:
                 with paused_at_exit(self._pause):

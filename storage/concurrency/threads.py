@@ -16,8 +16,8 @@ import queue
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from importlib import import_module
@@ -129,6 +129,20 @@ def current_owner() -> object:
     return _owners.get(unpatched(_thread, "get_ident")()) if _owners else None
 
 
+@contextmanager
+def working_for(owner: object) -> Iterator[None]:
+    """Set the calling thread's `current_owner` during the block."""
+    thread_id = unpatched(_thread, "get_ident")()
+    before, _owners[thread_id] = _owners.get(thread_id), owner
+    try:
+        yield
+    finally:
+        if before is None:
+            _owners.pop(thread_id, None)
+        else:
+            _owners[thread_id] = before
+
+
 def start_thread(target: Callable[[], None], name: str, owner: object = None) -> Thread:
     """Start a daemon OS thread. Raises `RuntimeError` if none can be started.
 
@@ -139,12 +153,8 @@ def start_thread(target: Callable[[], None], name: str, owner: object = None) ->
         raise RuntimeError("no thread can start while the interpreter shuts down")
 
     def run() -> None:
-        thread_id = unpatched(_thread, "get_ident")()
-        _owners[thread_id] = owner
-        try:
+        with working_for(owner):
             target()
-        finally:
-            _owners.pop(thread_id, None)
 
     if _gevent() is not None:
         return _Job(run)

@@ -14,7 +14,7 @@ import os
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import repeat
 from pathlib import Path
 from time import time_ns
@@ -49,7 +49,12 @@ from allsource.storage.model.appends.append import (
 )
 from allsource.storage.model.appends.append_results import result_of, result_of_retry
 from allsource.storage.model.appends.conditions import Unfinished
-from allsource.storage.model.appends.decision import DuplicateIds, ExpectationFailed, decide
+from allsource.storage.model.appends.decision import (
+    DuplicateIds,
+    ExpectationFailed,
+    decide,
+    skipped_versions,
+)
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.batches import EventBatch, pack_rows
@@ -80,6 +85,7 @@ from allsource.storage.model.log import (
     forks_in,
 )
 from allsource.storage.model.partition import (
+    DELETIONS,
     POLICY_STREAM,
     SYSTEM_PREFIX,
     is_unlisted,
@@ -106,7 +112,14 @@ from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.reads.whole import MemoryBound
 from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY
 from allsource.storage.model.recovery.forced import found_history, reconfigured
-from allsource.storage.model.requests import LogRead, MarkState, ReadAllTimers, ReadTimers, TimersPage
+from allsource.storage.model.requests import (
+    LogRead,
+    MarkState,
+    ReadAllTimers,
+    ReadMark,
+    ReadTimers,
+    TimersPage,
+)
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
 from allsource.storage.model.timer_state.timer_scan import TimerScan
 from allsource.storage.model.times import time_of_append
@@ -157,6 +170,8 @@ class LogEngine(LocalEngine):
     packed_max: int | None = CHUNK_EVENTS_MAX
     maintains = True
     """Whether its background work starts when it opens."""
+    owns_loop = False
+    """Whether its event loop runs no code of the application."""
     description = "the store in memory"
     after_failed_scavenge = "solve that, and run `allsource scavenge`"
 
@@ -203,7 +218,7 @@ class LogEngine(LocalEngine):
             await in_thread(_open, self._opener, opening)
             storage = opening.result()
             policies = storage.head(partition_of(POLICY_STREAM, storage.partition_count), POLICY_STREAM)
-            self._sync = GroupSync(storage)
+            self._sync = GroupSync(storage, owns_loop=self.owns_loop)
         except BaseException:
             self._is_entered = False
             opening.add_done_callback(_close_again)  # if cancelled, the thread keeps running
@@ -380,7 +395,11 @@ class LogEngine(LocalEngine):
         # The delays of timers count from the timestamp.
         keeps_time = request.timestamp_us is not None or bool(request.timers)
         durable, positions = self._durable, self._durable_positions  # reopening replaces them
-        stored, next_position = await self._writer.append(partition, decision, timestamp_us, keeps_time)
+        is_deletion = request.parts and request.parts[0].stream.startswith(DELETIONS)
+        skipped = skipped_versions(request, self._writer.view(partition)) if is_deletion else ()
+        stored, next_position = await self._writer.append(
+            partition, decision, timestamp_us, keeps_time, skipped
+        )
         if stored.index > durable[partition]:
             durable[partition], positions[partition] = stored.index, next_position
         return result_of(stored, duplicate=False)
@@ -436,7 +455,7 @@ class LogEngine(LocalEngine):
         writer = self._writer
         log = writer.view(partition)
         while True:
-            decision = decide(request, checked, log, checked_to=checked_to)
+            decision = decide(request, checked, log, may_skip=True, checked_to=checked_to)
             if isinstance(decision, Unfinished):
                 return decision, 0
             # `with_timers` can turn any decision into a write, so each needs a time.
@@ -626,6 +645,22 @@ class LogEngine(LocalEngine):
             if end.next_position == seen:
                 await self._new_events[partition].wait(until - loop.time())
             has_waited = True
+
+    def read_at_once(self, read: ReadStream | LookupIds | ReadMark) -> Any:
+        """The result of `submit`, or None if that might have to wait. It does not use the event loop."""
+        if isinstance(read, ReadStream) and (read.waits or read.history is not None):
+            return None
+        partition = self.partition_of(read)
+        if self._stored_end(partition).last_index > self._durable[partition]:
+            return None
+        if self._writer.is_ahead(partition):
+            return None
+        with closing(self.submit(read)) as steps:
+            try:
+                steps.send(None)
+            except StopIteration as done:
+                return done.value
+        return None  # it yields between its pages
 
     def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
         """A page at once, although its events may not be durable yet."""

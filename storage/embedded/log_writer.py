@@ -9,7 +9,7 @@ repository has no such cache, and a read decodes the heads of a whole entry, so 
 """
 
 import asyncio
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from types import coroutine
 
 import msgspec
@@ -120,23 +120,30 @@ class LogWriter:
         return self._ends[partition].last_timestamp_us
 
     async def append(
-        self, partition: int, new: NewAppend, timestamp_us: int, keeps_time: bool
+        self,
+        partition: int,
+        new: NewAppend,
+        timestamp_us: int,
+        keeps_time: bool,
+        skipped: Sequence[NewAppend] = (),
     ) -> tuple[StoredAppend, int]:
         """Store an append that was just decided against `view`. When it is durable, return it and the
-        position after its entry. Unless it `keeps_time`, it may get the timestamp of a later append."""
+        position after its entry. Unless it `keeps_time`, it may get the timestamp of a later append.
+        The `skipped_versions` of a deletion precede it in its entry."""
         write, blocks = self._open, False
         if write is None:
             write = self._open = _Write(None if self._sync.is_instant else asyncio.Event())
             blocks = not self._yielding if self._sync.is_instant else self._sync.may_block()
             if not blocks:
                 asyncio.get_running_loop().call_soon(self.flush)
-        size = size_in_record(new)
+        size = size_in_record(new) + (sum(map(size_in_record, skipped)) if skipped else 0)
         batch = self._batch_for(write, partition, size, timestamp_us)
-        self._views[partition].decided(new, new_tuple(Place, (batch.index, len(batch.appends))))
-        position, parts = batch.next_position, new.append.parts
-        for part in parts:
-            batch.next_position += part.count
-        batch.appends.append(new)
+        for each in (*skipped, new):
+            self._views[partition].decided(each, new_tuple(Place, (batch.index, len(batch.appends))))
+            position, parts = batch.next_position, each.append.parts
+            for part in parts:
+                batch.next_position += part.count
+            batch.appends.append(each)
         batch.size += size
         batch.timestamp_us = timestamp_us
         batch.keeps_time |= keeps_time

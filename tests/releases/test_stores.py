@@ -101,6 +101,19 @@ async def test_a_rocksdb_repository_opens(commit, name, tmp_path):
 
 
 @pytest.mark.parametrize("commit", RELEASES)
+async def test_a_client_opens_a_rocksdb_repository(commit, tmp_path):
+    address = f"rocksdb://{unpack(commit, 'repository', tmp_path)}"
+    async with Client(address, timeout_s=60) as client:
+        assert (
+            acknowledged([event async for event in client.scan()]) == Recorded(commit, "repository").events
+        )
+        assert len((await client._beat("g", "member")).partitions) == 32
+        await client.append("new", NewEvent.json("T"), "no_stream", labels=["new"])
+    async with open_repository(address) as repository:
+        assert len(await repository.read_stream("new")) == 1
+
+
+@pytest.mark.parametrize("commit", RELEASES)
 async def test_a_postgres_repository_opens(commit, load_dump):
     url = await load_dump(commit, "postgres-repository")
     await execute(url, "CREATE VIEW public.report AS SELECT * FROM shop.events")

@@ -40,6 +40,19 @@ def memory_node(scope="function", **options):
     return node
 
 
+def node_or_store(**options):
+    """Runs each test on a `MemoryNode` and on a `MemoryStore`."""
+
+    @pytest.fixture(params=["node", "store"])
+    def node(request):
+        from allsource.testing.node import MemoryNode
+        from allsource.testing.store import MemoryStore
+
+        yield from _started(request, MemoryNode if request.param == "node" else MemoryStore, options)
+
+    return node
+
+
 def node_or_database(**options):
     """Runs each test on a `MemoryNode` and on a database (`new_store`)."""
 

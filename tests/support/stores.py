@@ -1,4 +1,4 @@
-"""Runs a test on both stores of a client: a node, and a database."""
+"""Runs a test on each store of a client: a node, a database, and the embedded store."""
 
 import sys
 from contextlib import nullcontext
@@ -8,6 +8,7 @@ import pytest
 from allsource.client import BlockingClient, Client
 from allsource.database import dispatch  # noqa: F401 (loads the modules that `new_store` patches)
 from allsource.testing.node import MemoryNode
+from allsource.testing.store import MemoryStore
 
 on_a_node = pytest.mark.parametrize("new_store", ["node"], indirect=True)
 """For a test that needs an earlier release, or a fault that only `MemoryNode` injects."""
@@ -47,12 +48,20 @@ def few_partitions(monkeypatch):
     set_partition_count(monkeypatch, 4)
 
 
-@pytest.fixture(params=["node", pytest.param("database", marks=pytest.mark.postgres)])
+@pytest.fixture(
+    params=[
+        "node",
+        pytest.param("database", marks=pytest.mark.postgres),
+        pytest.param("embedded", marks=pytest.mark.slow),  # it has a node's log, reads and coordinator
+    ]
+)
 def new_store(request, monkeypatch):
     """Called like `MemoryNode`. A database always has 32 partitions, but many tests need their streams to
     share a few, so the constant is patched."""
     if request.param == "node":
         return MemoryNode
+    if request.param == "embedded":
+        return MemoryStore
     address = request.getfixturevalue("postgres_url")
 
     def database(partitions=32):

@@ -5,12 +5,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from allsource import InvalidRequest, NewEvent, Timer, TimerFired
-from tests.support.server_fixtures import memory_node
+from tests.support.server_fixtures import node_or_store
 
 DAY = timedelta(days=1)
 
 
-node = memory_node(partitions=4)
+node = node_or_store(partitions=4)
 
 
 @pytest.fixture

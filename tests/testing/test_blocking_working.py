@@ -7,9 +7,9 @@ import pytest
 
 from allsource import InvalidRequest, NewEvent, Timer
 from allsource.testing.node import MemoryNode
-from tests.support.server_fixtures import memory_node
+from tests.support.server_fixtures import node_or_store
 
-node = memory_node(partitions=1)
+node = node_or_store(partitions=1)
 
 
 def test_a_client_that_is_not_open_serves_several_blocks(node):

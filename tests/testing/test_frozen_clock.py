@@ -15,7 +15,7 @@ import time_machine
 from allsource import InvalidRequest, NewEvent, Timer
 from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes, Typed
-from tests.support.server_fixtures import memory_node
+from tests.support.server_fixtures import node_or_store
 
 PAST, FUTURE = datetime(2020, 3, 1, tzinfo=UTC), datetime(2090, 3, 1, tzinfo=UTC)
 DAY, TRIAL = timedelta(days=1), timedelta(days=14)
@@ -39,7 +39,7 @@ def frozen(request):
     return request.param
 
 
-node = memory_node(partitions=2)
+node = node_or_store(partitions=2)
 
 
 async def start_trial(client, stream="trial-1", due=TRIAL):

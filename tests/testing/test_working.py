@@ -28,6 +28,7 @@ from allsource import (
 from allsource.client.feed import ClientFeed
 from allsource.outbox import HeldRows, Outbox
 from allsource.testing.node import MemoryNode
+from allsource.testing.store import MemoryStore
 
 MONTH = timedelta(days=30)
 PATIENT = {"retry": Backoff(attempts=100, first_s=3600, most_s=3600), "poison": "park"}
@@ -79,9 +80,9 @@ async def test_settle_follows_work_through_handlers_the_outbox_and_timers(
 
 @pytest.mark.parametrize("is_ordered", [False, True])
 async def test_advance_fires_the_timers_that_handlers_set(
-    allsource_node: MemoryNode, is_ordered: bool
+    allsource_store: MemoryStore, is_ordered: bool
 ) -> None:
-    client, dates = allsource_node.client(), []
+    client, dates = allsource_store.client(), []
 
     async def factory() -> AsyncIterator[object]:
         @client.consumer("renewals", types=["Due"], ordered=is_ordered)
@@ -91,18 +92,18 @@ async def test_advance_fires_the_timers_that_handlers_set(
 
         yield [renew]
 
-    async with allsource_node.working(factory) as app:
+    async with allsource_store.working(factory) as app:
         await client.append("plan-1", NewEvent.json("Due"))
         await app.advance(12 * MONTH + timedelta(days=5))
         assert [(date - dates[0]).days for date in dates] == list(range(0, 361, 30))
-        assert (allsource_node.now() - dates[0]).days == 365
+        assert (allsource_store.now() - dates[0]).days == 365
         with pytest.raises(InvalidRequest):
             await app.advance(-MONTH)
 
 
 @pytest.mark.parametrize("options", [{}, {"ordered": True}, {"batch": 10}], ids=str)
 async def test_settle_raises_a_handlers_error_and_the_next_call_tries_again(
-    allsource_node: MemoryNode, allsource_client: Client, options: dict[str, Any]
+    allsource_store: MemoryStore, allsource_client: Client, options: dict[str, Any]
 ) -> None:
     errors, handled = [KeyError("first"), TimeoutError("second"), RetryAfter(3600)], []
 
@@ -112,7 +113,7 @@ async def test_settle_raises_a_handlers_error_and_the_next_call_tries_again(
             raise errors.pop(0)
         handled.append(event)
 
-    async with allsource_node.working(fragile) as app:
+    async with allsource_store.working(fragile) as app:
         await allsource_client.append("order-1", NewEvent.json("Placed"))
         for error in list(errors):
             with pytest.raises(type(error)) as raised:
@@ -124,7 +125,7 @@ async def test_settle_raises_a_handlers_error_and_the_next_call_tries_again(
 
 
 async def test_a_handler_may_park_an_event_and_settle_waits_for_its_replay(
-    allsource_node: MemoryNode, allsource_client: Client
+    allsource_store: MemoryStore, allsource_client: Client
 ) -> None:
     refusals, handled, group = [Park("refused")], [], allsource_client.group("choosy")
 
@@ -134,7 +135,7 @@ async def test_a_handler_may_park_an_event_and_settle_waits_for_its_replay(
             raise refusals.pop()
         handled.append(event.type)
 
-    async with allsource_node.working(choosy) as app:
+    async with allsource_store.working(choosy) as app:
         await allsource_client.append("order-1", [NewEvent.json("Placed"), NewEvent.json("Paid")])
         await app.settle()
         assert (len(await group.parked()), handled) == (2, [])
@@ -144,7 +145,7 @@ async def test_a_handler_may_park_an_event_and_settle_waits_for_its_replay(
 
 
 async def test_the_end_of_the_block_raises_an_error_that_settle_has_not(
-    allsource_node: MemoryNode, allsource_client: Client
+    allsource_store: MemoryStore, allsource_client: Client
 ) -> None:
     called = asyncio.Event()
 
@@ -155,23 +156,23 @@ async def test_the_end_of_the_block_raises_an_error_that_settle_has_not(
 
     await allsource_client.append("order-1", NewEvent.json("Placed"))
     with pytest.raises(KeyError, match="unseen"):
-        async with allsource_node.working(fragile):
+        async with allsource_store.working(fragile):
             await called.wait()
 
 
 async def test_settle_waits_for_a_blocking_consumer_and_for_its_rebuild(
-    allsource_node: MemoryNode, allsource_client: Client
+    allsource_store: MemoryStore, allsource_client: Client
 ) -> None:
     with closing(sqlite3.connect(":memory:", check_same_thread=False)) as db:
         table, seen = SqliteTable(db), []
 
-        @allsource_node.blocking_client().consumer("totals", table=table)
+        @allsource_store.blocking_client().consumer("totals", table=table)
         def total(event: Event, context: Context) -> None:
             with db:
                 table.advance(context)
                 seen.append(1 / event.json())
 
-        async with allsource_node.working(total) as app:
+        async with allsource_store.working(total) as app:
             await allsource_client.append("order-1", NewEvent.json("Paid", 2))
             await app.settle()
             await asyncio.to_thread(total.rebuild, lambda db: None)
@@ -183,9 +184,9 @@ async def test_settle_waits_for_a_blocking_consumer_and_for_its_rebuild(
 
 
 async def test_a_held_row_raises_until_it_is_resolved(
-    allsource_node: MemoryNode, allsource_client: Client, database: Database
+    allsource_store: MemoryStore, allsource_client: Client, database: Database
 ) -> None:
-    async with allsource_node.working(relay=database.url) as app:
+    async with allsource_store.working(relay=database.url) as app:
         await database.append("order-1", NewEvent.json("Paid"), 7)
         await database.append("order-1", NewEvent.json("Shipped"))
         with pytest.raises(Rejected, match="wrong_expected_version") as raised:
@@ -195,14 +196,16 @@ async def test_a_held_row_raises_until_it_is_resolved(
         assert [event.type async for event in allsource_client.stream("order-1")] == ["Shipped"]
 
 
-async def test_a_database_without_an_outbox_is_an_error(allsource_node: MemoryNode, tmp_path: Path) -> None:
+async def test_a_database_without_an_outbox_is_an_error(
+    allsource_store: MemoryStore, tmp_path: Path
+) -> None:
     with pytest.raises(StorageFault):
-        async with allsource_node.working(relay=f"sqlite:///{tmp_path}/none.db") as app:
+        async with allsource_store.working(relay=f"sqlite:///{tmp_path}/none.db") as app:
             await app.settle()
 
 
 async def test_a_handler_that_hangs_is_reported_and_cancelled(
-    allsource_node: MemoryNode, allsource_client: Client
+    allsource_store: MemoryStore, allsource_client: Client
 ) -> None:
     @allsource_client.consumer("stuck")
     async def stuck(event: Event, context: Context) -> None:
@@ -210,12 +213,12 @@ async def test_a_handler_that_hangs_is_reported_and_cancelled(
 
     await allsource_client.append("order-1", NewEvent.json("Placed"))
     with pytest.raises(WaitTimeout):
-        async with allsource_node.working(stuck, timeout_s=0.5) as app:
+        async with allsource_store.working(stuck, timeout_s=0.5) as app:
             await app.settle()
     assert stuck.partitions == ()
 
 
-async def test_a_consumer_of_another_cluster_is_refused(allsource_node: MemoryNode) -> None:
+async def test_a_consumer_of_another_cluster_is_refused(allsource_store: MemoryStore) -> None:
     with MemoryNode(partitions=1) as other:
 
         @other.client().consumer("elsewhere")
@@ -223,13 +226,13 @@ async def test_a_consumer_of_another_cluster_is_refused(allsource_node: MemoryNo
             raise AssertionError
 
         with pytest.raises(InvalidRequest, match="elsewhere"):
-            async with allsource_node.working(elsewhere):
+            async with allsource_store.working(elsewhere):
                 pass
 
 
 @pytest.mark.parametrize("poison", ["park", "stop"])
 async def test_a_test_can_keep_the_real_retries(
-    allsource_node: MemoryNode, allsource_client: Client, poison: Any
+    allsource_store: MemoryStore, allsource_client: Client, poison: Any
 ) -> None:
     calls = []
 
@@ -239,7 +242,7 @@ async def test_a_test_can_keep_the_real_retries(
         if event.type == "Broken" or len(calls) < 3:
             raise KeyError(event.type)
 
-    async with allsource_node.working(fragile, real_retries=True) as app:
+    async with allsource_store.working(fragile, real_retries=True) as app:
         await allsource_client.append("order-1", NewEvent.json("Flaky"))
         await app.settle()
         await allsource_client.append("order-1", NewEvent.json("Broken"))
@@ -253,7 +256,7 @@ async def test_a_test_can_keep_the_real_retries(
 
 
 async def test_settle_sends_no_request_for_each_partition(
-    allsource_node: MemoryNode, allsource_client: Client, monkeypatch: pytest.MonkeyPatch
+    allsource_store: MemoryStore, allsource_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handled, asked, newest = [], [], ClientFeed.newest
     monkeypatch.setattr(ClientFeed, "newest", lambda *given: asked.append(given) or newest(*given))
@@ -262,7 +265,7 @@ async def test_settle_sends_no_request_for_each_partition(
     async def handle(event: Event, context: Context) -> None:
         handled.append(event.stream)
 
-    async with allsource_node.working(handle) as app:
+    async with allsource_store.working(handle) as app:
         await allsource_client.append("s", NewEvent.json("T"))
         await app.settle()
         assert handled == ["s"]
