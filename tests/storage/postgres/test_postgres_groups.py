@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import ExitStack
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -11,12 +12,14 @@ from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names import groups
 from allsource.storage.postgres import leases, stored_errors
 from allsource.storage.postgres.pool import Pool
+from allsource.storage.postgres.scavenging import preview
 from allsource.storage.postgres.target import parse_target
 from allsource.storage.upkeep import scheduler
 from tests.storage.postgres_proxies import pgbouncer
@@ -103,6 +106,15 @@ async def test_the_groups_are_checked_again_under_the_partitions_lock(store, mon
     monkeypatch.setattr(store._scavenging, "_transact", overtaken)
     await store.set_retention(KEEP_ONE)
     assert await run(store) == 1
+
+
+async def test_a_preview_reads_the_groups_of_a_standby(store, monkeypatch):
+    await write(store, OWN, NewEvent.json(groups.CREATED))
+    await write(store, LINKS, error_about(3))
+    await move(store, 9)
+    monkeypatch.setattr(store.freshness, "check", AsyncMock(side_effect=Unavailable("a standby")))
+    (found,) = await preview(store._engine, store.fetch, tuple(KEEP_ONE), 0)
+    assert (found.events, found.held, found.is_parked) == (2, 6, True)
 
 
 async def test_a_removal_takes_the_errors_stored_before_and_after_it(store):
