@@ -39,7 +39,8 @@ class ClusterRepository(EventStreamRepository):
     `timeout_s`. It then raises `OutcomeUnknown`, or `Unavailable` if it certainly had no effect.
 
     The nodes' limits and clocks apply. A call's own `timeout_s` covers all its requests, and `consistency`
-    and `token` are as in `Client.read_stream`.
+    and `token` are as in `Client.read_stream`. `scavenge` raises `InvalidRequest`, and `checkpoint` raises
+    `CheckpointsUnsupported`. Both say what to do instead.
     """
 
     def __init__(
