@@ -10,13 +10,15 @@ so it holds for every client.
 """
 
 import asyncio
+from collections.abc import Awaitable
 
-from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, StreamPage
+from allsource.cluster.protocol.requests import AppendRequest, AppendResult
 from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.redaction import Reply
 from allsource.node.admission.users import User
 from allsource.node.observe.audit import Audit
-from allsource.node.requests.internal import SubmitSystem, call
+from allsource.node.requests.internal import NodeEngine, SubmitSystem, call
+from allsource.storage import engine
 from allsource.storage.model.appends.append import policies_set_by, policy_request
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.deletion.retention import (
@@ -30,21 +32,15 @@ from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,
     InvalidRequest,
-    NotFound,
     WrongExpectedVersion,
 )
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import POLICY_STREAM
 
 
-async def read_policies(submit: SubmitSystem, version: int = 0) -> StoredPolicies:
-    """The policies, by a linearizable read: the newest, or those up to `version`."""
-    try:
-        page = await call(submit, ReadStream(POLICY_STREAM, version, 1, forward=False), StreamPage)
-    except NotFound:
-        return StoredPolicies()
-    events = page.events()
-    return StoredPolicies.of(events[0]) if events else StoredPolicies()
+def read_policies(submit: SubmitSystem, version: int = 0) -> Awaitable[StoredPolicies]:
+    """`engine.read_policies` for a listener. The node routes the read, so no partition count is needed."""
+    return engine.read_policies(NodeEngine(submit, partition_count=0), version)
 
 
 def seen_by(user: User, stored: StoredPolicies) -> StoredPolicies:

@@ -6,12 +6,10 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from contextvars import Context
 from time import monotonic
 from typing import NamedTuple
 
-from allsource.storage.concurrency.event_loop import keep_running
-from allsource.storage.concurrency.tasks import has_ended_elsewhere
+from allsource.storage.concurrency.background_task import BackgroundTask
 from allsource.storage.model.answers import ScavengeResult
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.deletion.retention import Policies
@@ -47,7 +45,7 @@ class Run(NamedTuple):
     """The engine awaits it after each short step."""
 
 
-class ScavengeScheduler:
+class ScavengeScheduler(BackgroundTask):
     """Schedules the scavenging of one repository."""
 
     def __init__(
@@ -65,6 +63,7 @@ class ScavengeScheduler:
                 f"deduplication_window_s must be a number of seconds from 0 to {WINDOW_MAX_S},"
                 f" not {describe_value(window_s)}"
             )
+        super().__init__("scavenging")
         self._scavenge = scavenge
         self._policies = policies
         self._is_waiting, self._was_waiting, self._waiting = is_waiting, False, WaitingPolicies()
@@ -75,8 +74,6 @@ class ScavengeScheduler:
         turns with it. The argument is `is_early`."""
         self.is_early = False
         """Whether the next run starts almost at once, because the process may not last an interval."""
-        self._is_open = False
-        self._task: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
         self._callers = 0
         """How many callers wait for a run. A background run is not throttled while any do."""
@@ -90,29 +87,11 @@ class ScavengeScheduler:
 
     def open(self, *, is_needed: bool) -> None:
         """Allow background runs, and start them if the store has policies or deletions."""
-        self._is_open, self._lock, self._due_s = True, asyncio.Lock(), 0.0
-        if is_needed:
-            self.start()
+        self._due_s = 0.0
+        super().open(is_needed=is_needed)
 
-    def start(self) -> None:
-        """Start the background runs, unless they are started or not allowed."""
-        if self._task is not None and has_ended_elsewhere(self._task):
-            self._task, self._lock = None, asyncio.Lock()
-        if self._is_open and self._task is None:
-            work = keep_running(self._repeat, "scavenging")
-            self._task = asyncio.create_task(work, context=Context())  # not the caller's trace or batch
-
-    def resume(self) -> None:
-        """Continue the background runs in the running event loop, if they have ended with another."""
-        if self._task is not None:
-            self.start()
-
-    async def close(self) -> None:
-        """Stop the background runs. The next one resumes from the stored progress."""
-        task, self._task, self._is_open = self._task, None, False
-        if task is not None and task.get_loop() is asyncio.get_running_loop():  # not so after a fork
-            task.cancel()
-            await asyncio.wait([task])
+    def _enter_loop(self) -> None:
+        self._lock = asyncio.Lock()
 
     async def run(self) -> ScavengeResult:
         """Make a thorough run, after the current one."""

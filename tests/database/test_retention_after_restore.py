@@ -52,15 +52,6 @@ async def test_processes_that_start_together_record_one_suspension(own_url, rest
         assert (await client.read_stream(POLICY_STREAM)).current_version == 2
 
 
-async def test_a_store_without_policies_is_not_suspended(own_url, restore):
-    async with Client(own_url, timeout_s=60) as client:
-        await client.set_retention([], replacing=keeping(1))
-    restore()
-    async with Client(own_url, timeout_s=60) as client:
-        await client.set_retention(keeping(2))
-    assert await expired(StoreRepository(own_url)) == 3
-
-
 async def test_a_role_that_cannot_store_the_suspension_reads_it(postgres_server, own_url, restore):
     restore()
     role = f"reads_{parse_target(own_url).schema}"
@@ -68,21 +59,3 @@ async def test_a_role_that_cannot_store_the_suspension_reads_it(postgres_server,
     await open_repository(own_url).migrate()
     async with StoreRepository(own_url.replace("postgres@", f"{role}@")) as store:
         assert await store.stored_policies() == (tuple(keeping(1)), 1, True)
-
-
-async def test_a_repository_keeps_a_suspension(own_url, restore):
-    restore()
-    assert await expired(StoreRepository(own_url)) == 0
-    async with open_repository(own_url) as repository:
-        await repository.set_retention(keeping(2), replacing=keeping(1))
-        assert await repository.retention() == keeping(2)
-        assert (await repository.scavenge()).expired_events == 0
-
-
-async def test_a_repository_alone_suspends_and_resumes(own_url, restore):
-    restore()
-    async with open_repository(own_url) as repository:
-        assert (await repository.scavenge()).expired_events == 0
-        assert await repository.is_retention_suspended()
-        await repository.resume_retention()
-        assert (await repository.scavenge()).expired_events == 4

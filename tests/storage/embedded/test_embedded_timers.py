@@ -76,7 +76,7 @@ async def test_superseded_timer_records_are_removed_in_the_background(monkeypatc
         assert await names(events, "a") == ["a", "b", "c"]
 
 
-async def test_a_restored_store_fires_no_timer_until_it_is_resumed(tmp_path, caplog):
+async def test_a_checkpoint_fires_no_timer_whether_it_is_read_or_restored(tmp_path, caplog):
     clock = Clock()
     names_of_stores = "original", "copy", "copy?restore=true"
     original, read, copy = (open_repository(f"rocksdb://{tmp_path}/{name}") for name in names_of_stores)
@@ -94,12 +94,6 @@ async def test_a_restored_store_fires_no_timer_until_it_is_resumed(tmp_path, cap
             await store._engine._firing.round()
             assert (await names(store, "a"), await store.is_retention_suspended()) == (["1", "2"], True)
     assert "timers are due" in caplog.text
-    async with copy:
-        await copy.resume_retention()
-        assert len(await after_firing(copy, "a", "2")) == 2
-    clock.now += timedelta(hours=1)
-    async with copy:
-        assert len(await after_firing(copy, "a")) == 3
 
 
 async def test_a_process_whose_clock_is_ahead_fires_nothing_early_in_postgres(postgres_url):

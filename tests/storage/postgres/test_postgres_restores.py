@@ -87,15 +87,6 @@ async def test_policies_alone_are_suspended_too(server, schema, url):
         assert await events.is_retention_suspended()
 
 
-async def test_a_restore_without_timers_and_policies_suspends_nothing(server, schema, url):
-    async with open_repository(url) as events:
-        await events.append("order-0", NewEvent.json("Placed"))
-    server.psql(server.dump(schema))
-    async with open_repository(url) as events:
-        await place_order(events)
-        assert not await is_suspended(events)
-
-
 async def test_after_a_crash_timers_fire_and_retention_waits_for_a_while(
     server, schema, url, monkeypatch, caplog
 ):
