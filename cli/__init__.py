@@ -13,7 +13,8 @@ Shared code:
 - `app` dispatches and reports errors; `loop` runs the event loop
 - `options` has the conventions that all commands follow; `config_file` finds the config file
 - `targets` and `web` connect to a cluster, and `admin` calls its HTTP API
-- `database` queries a store in PostgreSQL; `database_rules` says which commands work on one
+- `standalone` queries a store without nodes, which is a `database` or a `directory`; `database_rules` says
+  which commands work on one
 - `control` runs nodes as local processes
 - `output` and `numbers` format output; `atomic_file` writes files, and `file_locks` locks them
 - `output_disk` keeps a backup or an export from filling a node's disk

@@ -1,4 +1,4 @@
-"""Which commands accept `--node postgresql://...`, and how errors avoid repeating its password."""
+"""Which commands accept a database or a directory in `--node`, and how errors hide a password."""
 
 import re
 from collections.abc import Sequence
@@ -8,8 +8,8 @@ import click
 
 NODE_VARIABLE = "ALLSOURCE_NODE"
 
-CREATE_A_STORE = frozenset({"append", "import", "relay"})
-"""The other commands refuse a schema without a store, because its name may be mistyped."""
+CREATE_A_STORE = frozenset({"append", "import", "move", "relay"})
+"""The other commands refuse a schema or a path without a store, because its name may be mistyped."""
 ONLY_READ = frozenset(
     {
         *("export", "find", "read", "retention list", "status", "streams", "tail", "timers", "why"),
@@ -47,21 +47,57 @@ NEED_NODES = {
 }
 """The commands that cannot work on a database, each with the alternative."""
 
+_NO_NODE = "A directory needs no node: pass its address to `Client`, or to `allsource serve`"
+_FROM_BACKUP = "Pass a backup's address to `allsource export`, and import its streams with --undelete"
+_BY_SERVE = "A directory has only the permissions of its files; `allsource serve` adds users and TLS"
+DIRECTORY_NEEDS_NODES = {
+    **dict.fromkeys(("init", "launch", "node", "compile"), _NO_NODE),
+    **dict.fromkeys(("certs", "users"), _BY_SERVE),
+    **dict.fromkeys(("extract", "undelete"), _FROM_BACKUP),
+    **dict.fromkeys(("top", "drill", "bench"), "Start a cluster with `allsource launch`"),
+    "cluster": "`allsource status` shows a directory, and `allsource move` takes it to a cluster",
+    "config": "A directory takes its settings in its address",
+    "namespaces": "Give each team a directory of its own",
+    "checkpoint": "`allsource backup` takes a checkpoint of a directory",
+    "verify": "Pass the directory's path as --data-dir",
+    "restore": "Pass the path of the new directory as --data-dir",
+    "unsafe-recover": "Restore a backup with `allsource restore DEST --data-dir PATH`",
+}
+"""The same for a directory."""
+
 _PASSWORDS = re.compile(r"://[^:/]*(:.+@)|(password\s*=\s*(?:'(?:[^'\\]|\\.)*'|\S+))")
 
 
 def check_command(name: str, arguments: Sequence[str]) -> None:
-    """Raise `UsageError` if `--node` names a database for a command that needs nodes."""
+    """Raise `UsageError` if `--node` names a standalone store for a command that needs nodes."""
     nodes = [value for option, value in pairwise(arguments) if option == "--node"]
     nodes += [word.removeprefix("--node=") for word in arguments if word.startswith("--node=")]
     if name not in NEED_NODES or not nodes:
         return
-    from allsource.client.arguments import database_of  # a node starts without the client
+    from allsource.client.arguments import database_of, embedded_of  # a node starts without the client
 
-    if any(map(database_of, nodes)):
+    for kind, names, instead in (
+        ("database", database_of, NEED_NODES),
+        ("directory", embedded_of, DIRECTORY_NEEDS_NODES),
+    ):
+        if name in instead and any(map(names, nodes)):
+            raise click.UsageError(
+                f"`allsource {name}` is for the nodes of a cluster, and --node names a {kind}."
+                f" {instead[name]}"
+            )
+
+
+def is_memory(address: str) -> bool:
+    """Whether the address is that of a store in memory."""
+    return address.strip().lower().startswith("memory://")
+
+
+def refuse_memory(address: str) -> None:
+    """Raise `UsageError` for a store in memory, which would begin empty and end with the command."""
+    if is_memory(address):
         raise click.UsageError(
-            f"`allsource {name}` is for the nodes of a cluster, and --node names a database."
-            f" {NEED_NODES[name]}"
+            "a store in memory belongs to the process that has opened it, so only `allsource serve` takes"
+            " memory://. Keep the store in a directory: rocksdb:///PATH"
         )
 
 
@@ -80,9 +116,10 @@ def changes_store() -> bool:
     return not (only_reads() or lists_checkpoints or _name_of(context) in _ONLY_READ_NODES)
 
 
-def needs_cluster() -> bool:
-    """Whether the running command's `--node` cannot be a database. That of `move` is the destination."""
-    return _name_of(click.get_current_context()).partition(" ")[0] in {*NEED_NODES, "move"}
+def needs_cluster(*, is_directory: bool) -> bool:
+    """Whether the running command's `--node` cannot be such a store. That of `move` is the destination."""
+    name = _name_of(click.get_current_context()).partition(" ")[0]
+    return name == "move" or name in (DIRECTORY_NEEDS_NODES if is_directory else NEED_NODES)
 
 
 def _name_of(context: click.Context) -> str:

@@ -2,7 +2,8 @@
 
 `--config FILE` selects the cluster by its config file, and `--node HOST:PORT` by a node's peer port. The
 default is `$ALLSOURCE_NODE`, then the file that `config_file` finds. `--node postgresql://...` selects a
-database instead. A command that may change the store names it on standard error.
+database instead, and `--node rocksdb:///path` a directory. A command that may change the store names it on
+standard error.
 
 The caller authenticates with an access token or the client secret (from `--secret-file` or the
 environment), or with a certificate. Without these, the secrets in the config file are used.
@@ -28,13 +29,20 @@ from allsource.cli.config_file import (
     share_a_node,
 )
 from allsource.cli.config_file import DEFAULT_CONFIG as DEFAULT_CONFIG
-from allsource.cli.database_rules import CREATE_A_STORE, changes_store, needs_cluster, only_reads
+from allsource.cli.database_rules import (
+    CREATE_A_STORE,
+    changes_store,
+    is_memory,
+    needs_cluster,
+    only_reads,
+    refuse_memory,
+)
 from allsource.cli.database_rules import NODE_VARIABLE as NODE_VARIABLE
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note
 from allsource.cli.web import PLAIN, Web, web_of
 from allsource.client import Client, tls_context
-from allsource.client.arguments import database_of, seeds
+from allsource.client.arguments import database_of, embedded_of, seeds
 from allsource.client.client import with_previous_secret, without_maintenance
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.schema import Settings
@@ -120,12 +128,28 @@ class Target:
 
     @property
     def database(self) -> str:
-        """The connection string if the store is a PostgreSQL database, else "". Never print it."""
-        return database_of(self.addresses)
+        """The address of a standalone store, else "". Never print it."""
+        return standalone_of(self.addresses)
+
+    @property
+    def is_embedded(self) -> bool:
+        """Whether the store is in a directory or in memory."""
+        return bool(embedded_of(self.addresses))
+
+    @property
+    def kind(self) -> str:
+        """The word for the store in messages."""
+        return "directory" if self.is_embedded else "database" if self.database else "cluster"
 
     @property
     def description(self) -> str:
         """The store as messages name it, without a password."""
+        if is_memory(self.database):
+            return "the store in memory"
+        if self.is_embedded:
+            from allsource.storage.local_stores import directory_address
+
+            return f"the store in {os.path.abspath(directory_address(self.database).path)}"
         if self.database:
             from allsource.storage.postgres.target import parse_target  # other targets need no storage code
 
@@ -148,6 +172,11 @@ class Target:
             tls=self.web.tls,
         )
         return with_previous_secret(client, self.previous_secret)
+
+
+def standalone_of(nodes: object) -> str:
+    """The address of a database, a directory or a store in memory that the nodes are, or ""."""
+    return embedded_of(nodes) or database_of(nodes)
 
 
 def connect(settings: Settings) -> Client:
@@ -187,7 +216,8 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         multiple=True,
         metavar="HOST:PORT",
         help="A node's peer port, or several with commas. Or a database, postgresql://USER@HOST/DATABASE,"
-        f" with its password in $PGPASSWORD or ~/.pgpass. Without --config, by default ${NODE_VARIABLE}.",
+        " with its password in $PGPASSWORD or ~/.pgpass. Or a directory, rocksdb:///PATH, which no other"
+        f" process may have open. Without --config, by default ${NODE_VARIABLE}.",
     )
     @click.option(
         "--secret-file",
@@ -226,12 +256,12 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     ) -> Any:
         nodes = tuple([node for given in nodes for node in _nodes_in(given) or (given,)])
         if config is None and not nodes:
-            config, nodes = _default_store(is_cluster=needs_cluster() or any((secret_file, ca, cert, key)))
+            config, nodes = _default_store(has_credentials=any((secret_file, ca, cert, key)))
         target = find_target(config, nodes, secret_file, timeout, TlsFiles(ca, cert, key))
         if "log_format" not in options:  # a command with a log names the store there
             name_store(target)
         if target.database and not _may_create_store():
-            from allsource.cli.database import require_store  # other targets need no storage code
+            from allsource.cli.standalone import require_store  # other targets need no storage code
 
             run_loop(require_store(target.database))
         return command(target=target, **options)
@@ -245,17 +275,17 @@ def nodes_in_environment() -> tuple[str, ...]:
 
 
 def _nodes_in(text: str) -> tuple[str, ...]:
-    """One database, or addresses separated by commas."""
-    return (text,) if database_of(text) else tuple(text.replace(",", " ").split() or text.split())
+    """One standalone store, or addresses separated by commas."""
+    return (text,) if standalone_of(text) else tuple(text.replace(",", " ").split() or text.split())
 
 
-def _default_store(*, is_cluster: bool) -> tuple[Path | None, tuple[str, ...]]:
+def _default_store(*, has_credentials: bool) -> tuple[Path | None, tuple[str, ...]]:
     """The values of `--config` and `--node` if the user gives neither. Raises `UsageError` if the
     variable is unusable, since the config file may be another store's. Its value may hold a password."""
     if not (nodes := nodes_in_environment()):
         return None, ()
-    if reason := _why_unusable(nodes, is_cluster=is_cluster):
-        if _NAMES_DATABASE.search(database_of(nodes)) and click.get_current_context().info_name == "move":
+    if reason := _why_unusable(nodes, has_credentials=has_credentials):
+        if _kind_named(nodes) and click.get_current_context().info_name == "move":
             return None, ()  # the variable names the source, so the file's cluster is the destination
         raise click.UsageError(
             f"${NODE_VARIABLE} {reason}; correct or unset it, or pass --config or --node"
@@ -266,18 +296,27 @@ def _default_store(*, is_cluster: bool) -> tuple[Path | None, tuple[str, ...]]:
     if listed is not None and set(nodes) <= listed:
         return file, nodes  # the file has the secret and the TLS settings of these nodes
     if listed is None or listed:
-        kind = "database" if database_of(nodes) else "nodes"
+        kind = _kind_named(nodes) or "nodes"
         note(f"allsource: warning: using the {kind} in ${NODE_VARIABLE}; to use {file}, pass --config")
     return None, nodes
 
 
-def _why_unusable(nodes: tuple[str, ...], *, is_cluster: bool) -> str:
-    if _NAMES_DATABASE.search(database_of(nodes)):
-        return "names a database, and this command or its options need a cluster" if is_cluster else ""
+def _kind_named(nodes: tuple[str, ...]) -> str:
+    """The kind of standalone store that the variable names, or ""."""
+    if embedded_of(nodes):
+        return "directory"
+    return "database" if _NAMES_DATABASE.search(database_of(nodes)) else ""
+
+
+def _why_unusable(nodes: tuple[str, ...], *, has_credentials: bool) -> str:
+    if kind := _kind_named(nodes):
+        refuse_memory(nodes[0])
+        is_cluster = has_credentials or needs_cluster(is_directory=kind == "directory")
+        return f"names a {kind}, and this command or its options need a cluster" if is_cluster else ""
     try:
         seeds(nodes)
     except InvalidRequest:
-        return "is neither HOST:PORT nor postgresql://USER@HOST/DATABASE"
+        return "is neither HOST:PORT, postgresql://USER@HOST/DATABASE nor rocksdb:///PATH"
     return ""
 
 
@@ -294,6 +333,13 @@ def find_target(
     tls_files: TlsFiles = NO_TLS_FILES,
 ) -> Target:
     """Resolve the connection options. Raises `UsageError` if something is missing."""
+    if any(map(embedded_of, nodes)):
+        if len(nodes) > 1 or config or secret_file or any(tls_files):
+            raise click.UsageError(
+                "a directory takes no second --node, and no --config, --secret-file, --ca, --cert or --key"
+            )
+        refuse_memory(nodes[0])
+        return Target(nodes, "", timeout_s=timeout_s)
     if any(map(database_of, nodes)):
         if len(nodes) > 1:
             raise click.UsageError("give --node once for a database; a connection string can list hosts")

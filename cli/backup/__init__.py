@@ -10,6 +10,7 @@
     taking            takes a backup: begins and completes its manifest
     copying           copies the logs from the nodes, up to a consistent cut
     waiting           the age of the newest backup, and the deletions that wait for the next
+    of_directory      the backup of a store in a directory, and its restore
     command           the subcommands
 
 For `allsource restore`:

@@ -4,8 +4,9 @@ A backup is a manifest that lists immutable files of log entries, its segments. 
 and the incremental ones that build on it. A file is *archived* if S3 has moved it to cold storage.
 """
 
+import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, redirect_stdout
 from typing import Any, NamedTuple
 
 import click
@@ -43,12 +44,15 @@ _TO_REMOVE_IT = (
 
 @click.group(cls=ShorthandGroup)
 def backup() -> None:
-    """Back up a running cluster to a directory or to S3.
+    """Back up a running cluster, or a directory's store.
 
     `allsource backup DEST` is short for `allsource backup create DEST`. DEST is a directory or
     s3://BUCKET/PREFIX. S3 needs the package boto3, and takes its credentials and endpoint from the usual
     places, such as $AWS_PROFILE and $AWS_ENDPOINT_URL. `allsource restore DEST` builds a new cluster from a
     backup.
+
+    With --node rocksdb:///PATH, DEST becomes a complete copy of that store, so each backup needs a new
+    DEST. `allsource restore DEST --data-dir PATH` restores it. The other subcommands do not apply.
     """
 
 
@@ -77,7 +81,12 @@ def create(
 
     DEST keeps the bytes of events that were deleted after it received them. To remove those, run `allsource
     scavenge --wait`, take a backup with --full, and then run `allsource backup prune`.
+
+    For a store in a directory, stop the application first. DEST must not exist, and becomes a checkpoint.
+    On the store's file system it shares files with the store, so choose another disk.
     """
+    if target.is_embedded:
+        return _back_up_directory(target.database, destination, verifies=verifies, as_json=as_json)
     archive = Archive(destination)
     with showing("copied", "positions") as line, showing("verified", "positions") as verified:
 
@@ -120,6 +129,20 @@ def create(
     return 0
 
 
+def _back_up_directory(url: str, destination: str, *, verifies: bool, as_json: bool) -> int:
+    from allsource.cli.backup.of_directory import back_up_directory, report_backup  # it loads the engine
+
+    path = back_up_directory(url, destination)
+    if verifies:
+        context = click.get_current_context()
+        commands: Any = context.find_root().command
+        with redirect_stdout(sys.stderr) if as_json else nullcontext():
+            if context.invoke(commands.get_command(context, "verify"), data_dir=path):
+                return 1
+    report_backup(path, as_json=as_json)
+    return 0
+
+
 backup.shorthand = create  # runs if no subcommand is named
 
 
@@ -132,6 +155,8 @@ def status(target: Target, as_json: bool) -> int:
     The nodes remember each complete backup, but not its DEST; `allsource backup list DEST` shows what a
     destination holds now. The command needs the role `ops`, or the cluster secret in the config file.
     """
+    if target.is_embedded:
+        raise click.UsageError("only nodes remember their backups, and --node names a directory")
     age_s, failures, waiting = run_loop(_status(target))
     if as_json:
         echo_json({"age_s": age_s, "failures": failures, "waiting": waiting._asdict()})

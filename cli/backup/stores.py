@@ -95,7 +95,8 @@ class Directory:
             raise InvalidRequest(f"{path} is not a directory")
         if (path / "FORMAT").exists():
             raise InvalidRequest(
-                f"{path} is a data directory or a checkpoint; backups need a directory of their own"
+                f"{path} is a data directory or a checkpoint, as the backup of a directory is; a cluster's"
+                " backups need a directory of their own"
             )
         self._path = path
 

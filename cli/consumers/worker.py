@@ -61,7 +61,7 @@ def worker(targets: tuple[str, ...], **options: Any) -> int:
     """Run an application's consumers.
 
     NAME is a consumer, a list of consumers, or a function that returns or yields them. MODULE is imported
-    from the current directory or from Python's path, and says which cluster or database to use.
+    from the current directory or from Python's path, and says which store to use.
 
     SIGTERM, SIGHUP and Ctrl-C let the events in progress finish. Another SIGTERM or Ctrl-C, at least a
     second later, does not wait. If a consumer fails, the others stop too, and the exit status is 1.

@@ -174,6 +174,7 @@ def _lines(final: ErasureReceipt, again: str) -> list[str]:
     lines = [f"receipt {final.receipt_id}: {covers}{where}"]
     for copy in final.copies:
         title = f"{copy.kind.replace('_', ' ')} {'on ' * (copy.kind == 'replicas')}{copy.name}"
+        title = title.replace("database the store in ", "the store in ")  # it is a directory
         if copy.is_clear:
             lines.append(f"  clear      {title}")
         else:

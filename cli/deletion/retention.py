@@ -23,13 +23,15 @@ from allsource.cli.options import (
     yes_option,
 )
 from allsource.cli.output import echo_json, echo_table, note, say, to_type
+from allsource.cli.standalone import open_standalone
 from allsource.cli.targets import Target, target_options
-from allsource.client.arguments import database_of
+from allsource.client.arguments import database_of, embedded_of
 from allsource.cluster.membership.liveness import UP
 from allsource.cluster.sockets.long_requests import CHECK_EVERY_S, while_alive
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.files.durable import explained
 from allsource.storage.files.site import declare_restored
+from allsource.storage.local_stores import directory_address
 from allsource.storage.model.cleanup.retention_plan import Effect
 from allsource.storage.model.deletion.retention import (
     SUSPENSION,
@@ -191,16 +193,16 @@ def remove(
 def suspend(store: str) -> int:
     """Suspend the policies and the timers of a restored store, before it starts.
 
-    STORE is a data directory, or the postgresql:// address of a database or of a node's schema. Run it
-    after restoring a disk snapshot or a physical backup of PostgreSQL, which look like an outage. In a
-    cluster, run it for every node.
+    STORE is a data directory or its rocksdb:// address, or the postgresql:// address of a database or of a
+    node's schema. Run it after restoring a disk snapshot or a physical backup of PostgreSQL, which look
+    like an outage. In a cluster, run it for every node.
     """
     if url := database_of(store):
         from allsource.cli import database
 
         run_loop(database.suspend(url))
     else:
-        _suspend_directory(Path(store.removeprefix("rocksdb://")))
+        _suspend_directory(Path(directory_address(store).path if embedded_of(store) else store))
     say("if the store has policies or timers, they wait for `allsource retention resume`")
     return 0
 
@@ -265,7 +267,7 @@ def _change(
         say(f"warning: {warning}")
     try:
         if target.database:
-            preview = run_loop(_preview_in_database(target.database, policies, tuple(prefixes)))
+            preview = run_loop(_preview_without_nodes(target, policies, tuple(prefixes)))
             preview["suspended"] = old.suspended and new is not None
         else:
             preview = run_loop(_preview(target, ClusterStatus.read(old.view), new))
@@ -309,17 +311,19 @@ def _show(preview: dict[str, Any]) -> None:
         say(f"parked events are the cause for {parked:,}; `allsource groups replay` releases them")
 
 
-async def _preview_in_database(url: str, policies: Policies, under: tuple[str, ...]) -> dict[str, Any]:
+async def _preview_without_nodes(
+    target: Target, policies: Policies, under: tuple[str, ...]
+) -> dict[str, Any]:
     """The effects on the streams with these prefixes, in the form of a node's dry run."""
-    from allsource.cli.database import expired_under
-
     sums: dict[str, Effect] = {}
-    for expired in await expired_under(url, policies):
-        if expired.stream.startswith(under):
-            expired.add_to(sums)
+    async with open_standalone(target.database) as store:
+        for expired in await store.expired_under(policies):
+            if expired.stream.startswith(under):
+                expired.add_to(sums)
+    sized = [] if target.is_embedded else [each for each in policies if each.size and each.prefix in sums]
     return {
         "effects": [effect._asdict() for effect in sums.values()],
-        "is_upper_bound": any(each.size and each.max_count for each in policies if each.prefix in sums),
+        "is_upper_bound": any(each.max_count for each in sized),
     }
 
 

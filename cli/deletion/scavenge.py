@@ -20,6 +20,7 @@ from allsource.cli.options import (
     json_option,
 )
 from allsource.cli.output import echo_json, echo_table, note, say
+from allsource.cli.standalone import open_standalone
 from allsource.cli.targets import Target, target_options
 from allsource.cluster.membership.liveness import DOWN
 from allsource.storage.model.answers import ScavengeResult
@@ -58,24 +59,21 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
     Otherwise it is 1, and the report names the nodes and checkpoints that may still hold it. Backups,
     exports and the data directories of removed nodes are outside the cluster, and keep their copies.
 
-    On a database, the command does the work itself, and always waits. It needs the role that owns the
-    tables. All appends and reads wait while PostgreSQL rewrites them.
+    On a database or a directory, the command does the work itself, and always waits. On a database, it
+    needs the role that owns the tables, and all appends and reads wait while PostgreSQL rewrites them.
     """
     if wait and dry_run:
         raise click.UsageError("--dry-run starts nothing, so there is nothing to --wait for")
     if target.database:
-        run_loop(_on_database(target.database, dry_run=dry_run, as_json=as_json))
+        run_loop(_without_nodes(target, dry_run=dry_run, as_json=as_json))
         return 0
     return _on_nodes(target, wait=wait, dry_run=dry_run, as_json=as_json)
 
 
-async def _on_database(url: str, *, dry_run: bool, as_json: bool) -> None:
-    from allsource.cli.database import store_at
-    from allsource.storage.postgres.scavenging import unpurged
-
-    async with store_at(url) as store:
+async def _without_nodes(target: Target, *, dry_run: bool, as_json: bool) -> None:
+    async with open_standalone(target.database) as store:
         result = ScavengeResult(0, 0) if dry_run else await store.scavenge()
-        pending, name = await unpurged(store.fetch), store.target.description
+        pending, name = await store.unpurged(), store.description
     if as_json:
         echo_json({"ok": True, "database": name, "pending_deletions": pending, **result._asdict()})
     elif dry_run:
@@ -86,8 +84,11 @@ async def _on_database(url: str, *, dry_run: bool, as_json: bool) -> None:
             f"retention deleted {pluralize(result.expired_events, 'event')};"
             f" {result.removed_bytes / 2**20:,.1f} MiB removed"
         )
-        say(f"no table file of {name} holds data that was deleted before this scavenge")
-        say("the write-ahead log, its archives, and earlier dumps, backups and exports keep their copies")
+        files, others = "table file", "the write-ahead log, its archives, and earlier dumps,"
+        if target.is_embedded:
+            files, others = "file", "earlier"
+        say(f"no {files} of {name} holds data that was deleted before this scavenge")
+        say(f"{others} backups and exports keep their copies")
 
 
 def _on_nodes(target: Target, *, wait: bool, dry_run: bool, as_json: bool) -> int:

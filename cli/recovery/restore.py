@@ -1,4 +1,4 @@
-"""`allsource restore`: creates a new cluster from a backup or the checkpoints of an old one."""
+"""`allsource restore`: creates a new cluster or directory from a backup, or from checkpoints."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
@@ -14,7 +14,7 @@ from allsource.cli.backup.archive import Archive
 from allsource.cli.backup.command import microseconds_of
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.backup.stores import S3
-from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
+from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, config_without_node
 from allsource.cli.options import (
     json_option,
 )
@@ -60,8 +60,12 @@ class _Source(click.Path):
     "--into",
     "file",
     type=EXISTING_FILE,
-    callback=given_or_default,
     help=f"The config file of the new cluster; by default {SEARCH_ORDER}.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path),
+    help="Restore the backup of a directory as this new directory, instead of a cluster.",
 )
 @click.option(
     "--id",
@@ -109,13 +113,14 @@ class _Source(click.Path):
 @json_option()
 def restore(
     checkpoints: tuple[Path | str, ...],
-    file: Path,
+    file: Path | None,
+    data_dir: Path | None,
     wanted: tuple[str, ...],
     *,
     as_json: bool,
     **point_options: Any,
 ) -> int:
-    """Restore a backup or checkpoints into a new cluster.
+    """Restore a backup or checkpoints into a new store.
 
     DEST is a directory or s3:// URL that `allsource backup` wrote to. The result is the old cluster at the
     instant of its newest backup, or at the time --until.
@@ -134,8 +139,20 @@ def restore(
     certificates, users and tokens, keep `cluster_name` and set a new `cluster_id`. Then start the cluster.
 
     If the command is interrupted, run it again: it resumes if the input and the config file are the same.
+
+    With --data-dir, DEST is the backup of a store in a directory, and stays as it is. The new directory
+    must not exist.
     """
     require_rocksdb()
+    if data_dir is not None:
+        has_options = file or wanted or any(each not in (None, False) for each in point_options.values())
+        if has_options or len(checkpoints) > 1:
+            raise click.UsageError("--data-dir takes one backup, and no other option but --json")
+        from allsource.cli.backup.of_directory import restore_directory  # it loads the engine
+
+        restore_directory(Path(checkpoints[0]), data_dir, as_json=as_json)
+        return 0
+    file = file or config_without_node()
     archive, options = _archive_in(checkpoints), _PointOptions(**point_options)
     options.check(is_backup=archive is not None)
     settings = load_settings(file)

@@ -8,11 +8,11 @@ from pathlib import Path
 import click
 
 from allsource.cli.config_file import CONFIG_VARIABLE, EXISTING_FILE, LOCAL_CONFIG, find_config
-from allsource.cli.database import require_store
+from allsource.cli.database_rules import is_memory
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note
-from allsource.cli.targets import NODE_VARIABLE, nodes_in_environment
-from allsource.client.arguments import database_of
+from allsource.cli.standalone import require_store
+from allsource.cli.targets import NODE_VARIABLE, nodes_in_environment, standalone_of
 from allsource.config.file_permissions import exposures
 from allsource.config.server import ServerSettings, lists_nodes, load_server_settings
 from allsource.config.values import EXAMPLE_SECRET, is_loopback
@@ -23,7 +23,8 @@ from allsource.storage.platform import require_posix
 @click.option(
     "--node",
     metavar="URL",
-    help=f"The database, postgresql://USER@HOST/DATABASE. By default ${NODE_VARIABLE}.",
+    help="The store: postgresql://USER@HOST/DATABASE, rocksdb:///PATH, or memory:// for an empty one that"
+    f" ends with the server. By default ${NODE_VARIABLE}.",
 )
 @click.option(
     "--config",
@@ -40,25 +41,28 @@ from allsource.storage.platform import require_posix
 @click.option(
     "--port", type=click.IntRange(0, 65535), default=8101, show_default=True, help="The port to listen on."
 )
-@click.option("--create", is_flag=True, help="Create the store if the schema has none.")
-@click.option("--read-only", is_flag=True, help="Write nothing to the database.")
+@click.option("--create", is_flag=True, help="Create the store if the schema or the path has none.")
+@click.option("--read-only", is_flag=True, help="Write nothing to the store.")
 def serve(
     node: str | None, config: Path | None, host: str, port: int, *, create: bool, read_only: bool
 ) -> None:
-    """Serve the HTTP API and the console of a database.
+    """Serve the HTTP API and the console of a store without nodes.
 
     It also serves health probes and metrics, fires timers and runs retention. SIGTERM or Ctrl-C shuts it
     down gracefully. Without users or a client secret, it prints a link with a token for this run, or
     outside a terminal the name of a private file with that link.
+
+    A directory has one process at a time, so the application cannot open it while it is served.
     """
     require_posix("`allsource serve`")
-    if not (url := database_of(nodes_in_environment() if node is None else (node,))):
+    if not (url := standalone_of(nodes_in_environment() if node is None else (node,))):
         raise click.UsageError(
-            f"pass the database as --node postgresql://USER@HOST/DATABASE, or in ${NODE_VARIABLE}. The"
-            " nodes of a cluster serve HTTP themselves"
+            "pass the store as --node postgresql://USER@HOST/DATABASE or rocksdb:///PATH, or in"
+            f" ${NODE_VARIABLE}. The nodes of a cluster serve HTTP themselves"
         )
+    create = create or is_memory(url)
     if create and read_only:
-        raise click.UsageError("--read-only writes nothing, so it cannot --create a store")
+        raise click.UsageError("--read-only writes nothing, so it cannot --create a store or use memory://")
     file = config or _default_config()
     settings = load_server_settings(file)
     warnings = [*settings.warnings, *(exposures(file) if file else ())]

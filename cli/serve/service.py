@@ -1,4 +1,4 @@
-"""Passes the HTTP application's requests to a database, through the dispatcher that a client uses.
+"""Passes the HTTP application's requests to a standalone store, through the dispatcher that a client uses.
 
 The dispatcher has its own thread, so parsing a large body never prolongs a partition's lock. It trusts its
 caller, so this module first validates each request as a node does.
@@ -8,9 +8,11 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from functools import partial
-from time import monotonic, time_ns
+from time import monotonic
 from typing import Any
 
+from allsource.cli.serve.stores import served_store
+from allsource.cli.standalone import Standalone
 from allsource.client.calls import Call
 from allsource.client.errors import ClientClosed
 from allsource.client.inflight import InflightLimit
@@ -27,8 +29,6 @@ from allsource.cluster.protocol.requests import (
     TimersPage,
 )
 from allsource.config.schema import Limits
-from allsource.database.dispatch import DatabaseDispatcher
-from allsource.database.store import Store
 from allsource.node.admission.accounts import Accounts
 from allsource.node.http.database import READ_ONLY
 from allsource.node.http.error_log import default_error_log
@@ -38,7 +38,6 @@ from allsource.node.requests.context import REQUEST_OVERHEAD_BYTES, Reply, Reque
 from allsource.node.requests.service import partition_of_read, system_stream_of
 from allsource.storage.model.appends.append import deletion_in, partition_of_append
 from allsource.storage.model.cleanup.retention_plan import Effect
-from allsource.storage.model.clock import HybridClock
 from allsource.storage.model.deletion.retention import Policies
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -46,55 +45,17 @@ from allsource.storage.model.errors import (
     Overloaded,
     QueueFull,
     ShuttingDown,
-    StorageFault,
     Unavailable,
 )
-from allsource.storage.model.expected import ANY, NO_STREAM
 from allsource.storage.model.partition import (
     AUDIT_STREAM,
-    DOT_SEGMENTS,
     check_own_stream,
-    dot_segment_refused,
     tag_of,
 )
 from allsource.storage.model.reads.pages import Page
 from allsource.storage.model.requests import ReadAllTimers
-from allsource.storage.postgres.group_commit import SmallAppend
-from allsource.storage.postgres.scavenging import preview
-from allsource.storage.postgres.timers import MAY_FIRE
 
 _OPEN_S = 5.0
-_WAS_CREATED = "SELECT FROM event_streams WHERE stream_id = $1 AND current_version > 0"
-
-
-class _ServedStore(Store):
-    allows_reserved = False
-
-    async def _prepare(self, connection: Any) -> None:
-        if self._only_reads:  # a command that only reads would still migrate an old schema
-            await connection.execute("SET TRANSACTION READ ONLY")
-        await super()._prepare(connection)
-        if not (self._only_reads or await connection.fetchval(f"SELECT {MAY_FIRE}")):
-            raise StorageFault(
-                f"this role may not append to {self.target.description}; pass --read-only to read it"
-            )
-
-    def as_small(self, request: AppendRequest, partition: int) -> SmallAppend | None:
-        return None if self._reserved_in(request) else super().as_small(request, partition)
-
-    async def appended(self, request: AppendRequest, partition: int) -> AppendResult:
-        for stream in self._reserved_in(request):
-            if not await self.fetch(_WAS_CREATED, stream):
-                raise dot_segment_refused(stream)
-        return await super().appended(request, partition)
-
-    def _reserved_in(self, request: AppendRequest) -> list[str]:
-        """The streams of an append that must exist already, although their expected versions allow more."""
-        return [
-            stream
-            for stream, expected, _ in request.parts
-            if stream in DOT_SEGMENTS and expected in (ANY, NO_STREAM) and not self.allows_reserved
-        ]
 
 
 def _only_checks_grants(request: AppendRequest) -> bool:
@@ -109,18 +70,15 @@ class DatabaseService:
         self, url: str, limits: Limits, accounts: Accounts, instruments: Instruments, *, read_only: bool
     ) -> None:
         self.read_only = read_only
-        self._store = _ServedStore(url, maintains=not read_only, only_reads=read_only, limits=limits)
-        self._store.expects_events = True
-        self._store.allows_reserved = limits.reserved_streams == "allow"
-        self.partitions, self.description = self._store.partition_count, self._store.target.description
         self._accounts, self._instruments = accounts, instruments
         self._inflight = InflightLimit(limits.queue_capacity, limits.held_bytes_max)
-        self._dispatcher = DatabaseDispatcher(self._inflight, HybridClock(monotonic), self._store)
+        self._store = store = served_store(url, limits, self._inflight, read_only=read_only)
+        self._dispatcher, self.partitions, self.description = store.dispatcher, store.partitions, store.name
         self._long_polls: dict[RequestSource, set[asyncio.Future[Any]]] = defaultdict(set)
         self._error_log = default_error_log()
 
     async def open(self) -> None:
-        """Connect, and create or upgrade the schema."""
+        """Open the store, and create or upgrade it."""
         await self._dispatcher.open(_OPEN_S)
 
     async def close(self) -> None:
@@ -128,9 +86,9 @@ class DatabaseService:
         self._dispatcher.close()
         await self._dispatcher.wait_closed()
 
-    async def with_store[T](self, work: Callable[[Store], Coroutine[Any, Any, T]]) -> T:
-        """Run `work` in the store's thread."""
-        return await self._dispatcher.run(work(self._store))
+    async def with_store[T](self, work: Callable[[Standalone], Coroutine[Any, Any, T]]) -> T:
+        """Run `work` on the open store."""
+        return await self._store.run(work)
 
     # -- requests
 
@@ -146,7 +104,7 @@ class DatabaseService:
         user: str = "",
     ) -> None:
         """See `node.requests.internal.Submit`."""
-        if type(request) is ReadTimers and not request.stream:
+        if type(request) is ReadTimers and not request.stream and self._store.has_timer_table:
             # The routes ask every partition. One table has the timers of all, so the first lists them.
             if request.partition:
                 reply(TimersPage(request.partition, 0, (), ""))
@@ -178,7 +136,7 @@ class DatabaseService:
 
     def _validated_partition(self, request: Any, user: str) -> int:
         if isinstance(request, ReadReceipt) and self._accounts.erases_within_namespaces(user):
-            raise NeedsNodes("a database has receipts only for all its streams; ask an operator for one")
+            raise NeedsNodes("this store has receipts only for all its streams; ask an operator for one")
         if isinstance(request, DescribeCluster | ReadAllTimers | ReadReceipt):
             return -1
         if isinstance(request, ReadStream) and request.stream == AUDIT_STREAM:
@@ -264,9 +222,7 @@ class DatabaseService:
     async def preview(self, policies: Policies, under: tuple[str, ...]) -> dict[int, list[Effect]]:
         """What these policies would delete now from the streams with a prefix in `under`, by partition."""
         effects: list[dict[str, Effect]] = [{} for _ in range(self.partitions)]
-        for expired in await self.with_store(
-            lambda store: preview(store, store.fetch, policies, time_ns() // 1000)
-        ):
+        for expired in await self.with_store(lambda store: store.expired_under(policies)):
             if expired.stream.startswith(under):
                 expired.add_to(effects[expired.partition])
         return {partition: list(sums.values()) for partition, sums in enumerate(effects)}

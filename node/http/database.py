@@ -34,13 +34,13 @@ _FOR_OPERATORS = ("stored_bytes", "timers_late_ms", "retention_holds", "suspende
 class DatabaseView(msgspec.Struct, frozen=True, kw_only=True):
     """The status of a database. The fields that can be null are null without the role `ops` or `admin`."""
 
-    database: Annotated[str, Meta(description="The schema, the database and its host.")]
+    database: Annotated[str, Meta(description="The schema, database and host, or the directory.")]
     cluster_id: str
     founding_id: str
     nodes: Annotated[list[dict[str, Any]], Meta(max_length=0)]
     partitions: list[dict[str, int]]
     version: Annotated[str, Meta(description="The version of allsource.")]
-    server_version: Annotated[str, Meta(description="The version of PostgreSQL.")]
+    server_version: Annotated[str, Meta(description="The version of PostgreSQL; empty for a directory.")]
     read_only: Annotated[bool, Meta(description="Whether `allsource serve` runs with `--read-only`.")]
     refuses_writes: Annotated[str, Meta(description="Why the database accepts no writes, or empty.")]
     warnings: list[ClusterWarning]

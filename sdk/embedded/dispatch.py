@@ -31,6 +31,7 @@ class EmbeddedDispatcher(ServiceDispatcher):
 
     engine: LogEngine
     """Set by `open`. Use it only through `run`."""
+    service_class = EmbeddedService
 
     def __init__(
         self,
@@ -58,7 +59,7 @@ class EmbeddedDispatcher(ServiceDispatcher):
             return has_joined
 
         self._store, self._thread, self.engine = store, store.thread, store.engine
-        self._service = EmbeddedService(store)
+        self._service = self.service_class(store, accepts_move=self._use in ("inspect", "export"))
         try:
             return await self.run(join())
         except Unavailable:

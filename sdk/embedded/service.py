@@ -23,15 +23,32 @@ from allsource.cluster.protocol.requests import (
 from allsource.database.receipts import Receipts
 from allsource.database.serving import CallService, SetSent, end_of_poll, view_of
 from allsource.embedded.sharing import SharedStore
+from allsource.storage.embedded.log_engine import LogEngine
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AllsourceError
+
+
+def identity_of(engine: LogEngine) -> dict[str, Any]:
+    """What `Client.cluster` returns."""
+    return view_of(f"embedded-{engine.store_id}", engine.partition_count, engine.description)
+
+
+async def late_ms(engine: LogEngine) -> int:
+    """For how long the oldest pending timer has been due."""
+    now_us = due_us = engine.now_us()
+    for partition in range(engine.partition_count):
+        page: TimersPage = await engine.submit(ReadTimers(partition, by_time=True))
+        due_us = min([due_us, *(timer.due_us for timer in page.timers())])
+    return (now_us - due_us) // 1000
 
 
 class EmbeddedService(CallService):
     """Serves the calls of one client from a store that it has joined."""
 
-    def __init__(self, store: SharedStore) -> None:
+    def __init__(self, store: SharedStore, *, accepts_move: bool = False) -> None:
+        """Unless it `accepts_move`, reads fail too once the store has moved."""
         super().__init__(store.engine.description)
+        self._accepts_move = accepts_move
         self._store, self._engine = store, store.engine
         self._receipts = Receipts(store.engine, self._read, store.engine.appended, self._tasks)
         self._members: dict[tuple[str, str], int] = {}
@@ -50,16 +67,17 @@ class EmbeddedService(CallService):
     async def _read(self, call: Call) -> Result:
         read: Any = call.request
         engine = self._engine
+        if engine.move is not None and not self._accepts_move:
+            await engine.check_not_moved()
         if isinstance(read, PageRead) and (read.waits or read.history is not None):
             return await engine.poll(read, end_of_poll(call))
         match read:
             case GroupHeartbeat():
                 return self._beat(read, call.partition)
             case DescribeTimers():
-                return ClusterView({"late_ms": await self._late_ms()})
+                return ClusterView({"late_ms": await late_ms(engine)})
             case DescribeCluster():
-                identity = f"embedded-{engine.store_id}"
-                return ClusterView(view_of(identity, engine.partition_count, engine.description))
+                return ClusterView(identity_of(engine))
             case Ping():
                 return Pong(self._engine.now_us())
             case ReadReceipt():
@@ -73,11 +91,3 @@ class EmbeddedService(CallService):
         elif beat.member:
             self._members[beat.group, beat.member] = partition
         return self._store.groups.beat(beat, partition, NUMBER_MAX)
-
-    async def _late_ms(self) -> int:
-        """For how long the oldest pending timer has been due."""
-        now_us = due_us = self._engine.now_us()
-        for partition in range(self._engine.partition_count):
-            page: TimersPage = await self._engine.submit(ReadTimers(partition, by_time=True))
-            due_us = min([due_us, *(timer.due_us for timer in page.timers())])
-        return (now_us - due_us) // 1000

@@ -9,6 +9,7 @@ Modules
     firing        the task that fires timers while an engine is open
     append_order  keeps appends in the order of their calls while a large one is compressed
     log_writer    stores the appends of one loop iteration with one write
+    move_record   the record of an `allsource move`, which makes a store read-only
     group_sync    group commit: concurrent writers share one fsync
 
 Applications use it through `allsource.repository`.

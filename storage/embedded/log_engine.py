@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from itertools import repeat
 from pathlib import Path
 from time import time_ns
@@ -30,6 +31,7 @@ from allsource.storage.embedded.feed import PASSED_OVER_S, AppendNotifier, requi
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.local_engine import LocalEngine, ValidAppend
 from allsource.storage.embedded.log_writer import LogWriter
+from allsource.storage.embedded.move_record import Move, store_move, stored_move
 from allsource.storage.embedded.scavenging import LogScavenging
 from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage
@@ -67,7 +69,8 @@ from allsource.storage.model.chunks import (
     PackedEvent,
     compress_chunks,
 )
-from allsource.storage.model.deletion.retention import SUSPENSION_IN_PYTHON
+from allsource.storage.model.cleanup.retention_plan import Expired
+from allsource.storage.model.deletion.retention import SUSPENSION_IN_PYTHON, Policies
 from allsource.storage.model.deletion.views import head_of, state_at
 from allsource.storage.model.entry import Configuration, NewAppend
 from allsource.storage.model.errors import (
@@ -131,6 +134,7 @@ from allsource.storage.reading.timers import (
     TimerQueue,
     timers_at,
 )
+from allsource.storage.upkeep.logs import Logs
 from allsource.storage.upkeep.scheduler import DEDUPLICATION_WINDOW_S, Run
 from allsource.storage.upkeep.suspension import suspend_after_restore
 
@@ -174,6 +178,7 @@ class LogEngine(LocalEngine):
     """Whether its event loop runs no code of the application."""
     description = "the store in memory"
     after_failed_scavenge = "solve that, and run `allsource scavenge`"
+    _scavenging: LogScavenging
 
     def __init__(
         self,
@@ -196,6 +201,8 @@ class LogEngine(LocalEngine):
         self._order, self._turns = AppendOrder(), PartitionTurns()
         self._why_read_only = ""
         """The error of every write, if the opener has set one. No background work runs then."""
+        self.move: Move | None = None
+        """The recorded `allsource move`. It forbids appends and background work."""
         self._ends: dict[int, PartitionState] = {}
         """The current end of each partition's log."""
         self._durable: dict[int, int] = {}
@@ -218,6 +225,7 @@ class LogEngine(LocalEngine):
             await in_thread(_open, self._opener, opening)
             storage = opening.result()
             policies = storage.head(partition_of(POLICY_STREAM, storage.partition_count), POLICY_STREAM)
+            self.move = stored_move(storage)
             self._sync = GroupSync(storage, owns_loop=self.owns_loop)
         except BaseException:
             self._is_entered = False
@@ -240,7 +248,7 @@ class LogEngine(LocalEngine):
         )
         self._queues = {each: TimerQueue(storage, each) for each in range(storage.partition_count)}
         self._next_due_us = dict.fromkeys(self._queues, 0) if storage.has_format_4 else {}
-        if not self._why_read_only:
+        if not (self._why_read_only or self.move):
             try:
                 if storage.get_meta(SUSPENDING_HISTORY):
                     await self._suspend_after_restore()
@@ -256,7 +264,7 @@ class LogEngine(LocalEngine):
 
     def start_background_work(self) -> None:
         """Fire timers and scavenge from now on, unless the store is read-only. Call it once."""
-        if not self._why_read_only:
+        if not (self._why_read_only or self.move):
             storage = self._storage
             policies = storage.head(partition_of(POLICY_STREAM, storage.partition_count), POLICY_STREAM)
             self._scavenger.open(is_needed=storage.has_deletions or policies is not None)
@@ -376,6 +384,8 @@ class LogEngine(LocalEngine):
         storage = self._storage
         if self._why_read_only:
             raise StorageFault(self._why_read_only)
+        if self.move is not None:
+            raise self.move.refusal(self.description)
         self._sync.check_loop()
         self._scavenger.resume()
         self._firing.resume()
@@ -555,6 +565,11 @@ class LogEngine(LocalEngine):
         if result.removed_bytes:
             self._reader = self._new_reader()  # its caches may hold the removed data
         return result
+
+    async def expired_under(self, policies: Policies) -> list[Expired]:
+        """What these policies would delete now, and what consumer groups hold back."""
+        run = Run(policies, self._clock_us(), 0, True, partial(asyncio.sleep, 0))
+        return await self._scavenging.preview(run)
 
     def has_inherited_policies(self) -> bool:
         partition = partition_of(POLICY_STREAM, self.partition_count)
@@ -753,6 +768,36 @@ class LogEngine(LocalEngine):
         storage = self._storage
         self._writer.flush()
         await in_thread(storage.checkpoint, Path(path))
+
+    # -- moving
+
+    async def replace_move(self, old: Move | None, new: Move | None) -> bool:
+        """Begin, advance or abandon a move. Returns False if `old` is not the stored one."""
+        if self._why_read_only:
+            raise StorageFault(self._why_read_only)
+        if self.move != old:
+            return False
+        self.move = new or old  # no append may follow the record, or precede its removal
+        await self._turns.wait()
+        self._writer.flush()
+        await in_thread(store_move, self._storage, new)
+        self.move = new
+        return True
+
+    async def check_not_moved(self) -> None:
+        if self.move is not None and self.move.stage == "done":
+            raise self.move.refusal(self.description)
+
+    async def logs(self) -> Logs:
+        """The durable logs, for what no request reads."""
+        return await self._scavenging.durable_logs()
+
+    def why_read_only(self) -> str:
+        """Why it refuses appends until somebody acts, apart from a move; or ""."""
+        if self._why_read_only:
+            return "it is a checkpoint"
+        refusal = self._storage.pressure()
+        return refusal.reason if refusal and refusal.error is DiskFull else ""
 
     # -- stream metadata
 

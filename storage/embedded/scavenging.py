@@ -12,6 +12,7 @@ from allsource.storage.engine import Engine, Paced
 from allsource.storage.interface import Storage, needs_purge
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.retention_plan import (
+    Expired,
     Progress,
     RetentionPlanner,
 )
@@ -72,7 +73,7 @@ class LogScavenging(Scavenging):
     async def purge(self, run: Run) -> int:
         storage = self._storage()
         if storage.has_deletions or run.is_thorough:
-            engine, logs = Paced(self.engine, run.pause), await self._durable_logs(run)
+            engine, logs = Paced(self.engine, run.pause), await self.durable_logs(run)
             await self._errors.remove(engine, logs, is_thorough=run.is_thorough)
         if not storage.has_deletions:  # pruning marks would raise the store's log format (rule 110)
             return 0
@@ -93,12 +94,23 @@ class LogScavenging(Scavenging):
         await self._purge_if_due(run, cleared)
         return removed
 
+    async def preview(self, run: Run) -> list[Expired]:
+        """What a thorough run would delete, and what consumer groups hold back. It writes nothing."""
+        logs, found = await self.durable_logs(run), []
+        groups = await self.holders.positions(logs) if waits_for_groups(run.policies) else {}
+        planner = RetentionPlanner(self._storage(), run.policies, saves=False)
+        for step in planner.round(run.now_us, logs.bounds, groups=groups, exact=True):
+            found += [step] if step else []
+            await logs.pause()
+        return found
+
     async def _pause(self, run: Run | None = None) -> None:
         if run is not None:
             await run.pause()
         self._storage()  # no step may touch a closed storage
 
-    async def _durable_logs(self, run: Run) -> Logs:
+    async def durable_logs(self, run: Run | None = None) -> Logs:
+        """The logs up to their present ends, paced by the run."""
         storage = self._storage()
         bounds = {each: await self._durable_end(each) for each in range(storage.partition_count)}
         return Logs(storage, bounds, partial(self._pause, run))
@@ -112,7 +124,7 @@ class LogScavenging(Scavenging):
         if not run.policies:
             self._store_progress(None)
             return 0
-        logs = await self._durable_logs(run)
+        logs = await self.durable_logs(run)
         groups = await self.holders.positions(logs) if waits_for_groups(run.policies) else {}
         expiry = Expiry(self.holders, self.policies, LogTruncation(self.engine, self._ends()))
         await expiry.advance(Pass(run.policies, self._plan(run, logs, groups, start), groups))

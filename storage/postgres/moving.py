@@ -5,15 +5,14 @@ firing of timers, in every process. Creating the trigger waits for the appends i
 The trigger is enabled while the record exists, and a dump has both. A `connection` needs a transaction.
 """
 
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 
-from allsource.storage.model.errors import Rejected
+from allsource.storage.embedded.move_record import MOVE_KEY, Move
 from allsource.storage.postgres.driver import Fetch, literal
 from allsource.storage.postgres.failures import MOVED
 
-_ROW = "move"
 _REFUSAL = f"""
     BEGIN
         RAISE 'the store is read-only, because `allsource move` takes it to %. Nothing was written.'
@@ -43,36 +42,16 @@ MAY_HAVE_MOVED = """(
 """Whether to call `check_not_moved`. Any role can evaluate this as a part of another statement."""
 
 
-class Move(msgspec.Struct, frozen=True):
-    """A move that has begun."""
-
-    id: str
-    """Tells it from an abandoned one, whose command may still run."""
-    founding_id: str
-    cluster: str
-    """The cluster's name and addresses, for messages."""
-    marks: str | None
-    """What the user has chosen for the application's marks."""
-    stage: Literal["checking", "copying", "starting", "done"] = "checking"
-    """From `starting` on, timers can fire and groups can run on the cluster."""
-    ends: tuple[int, ...] = ()
-    """From `starting` on, the last copied position of each partition of the cluster."""
-
-
 async def read_move(fetch: Fetch) -> Move | None:
     """The stored move."""
-    rows = await fetch("SELECT value FROM meta WHERE name = $1", _ROW)
+    rows = await fetch("SELECT value FROM meta WHERE name = $1", MOVE_KEY)
     return msgspec.json.decode(rows[0][0], type=Move) if rows else None
 
 
 async def check_not_moved(fetch: Fetch, where: str) -> None:
     """Raise `Rejected` if a move is complete. An unfinished one may still be abandoned."""
     if (move := await read_move(fetch)) and move.stage == "done":
-        raise Rejected(
-            f"{where} gets no more events, because `allsource move` has taken the store to {move.cluster}."
-            " Use the address of the cluster",
-            reason="moved",
-        )
+        raise move.refusal(where)
 
 
 async def replace_move(connection: Any, old: Move | None, new: Move | None) -> bool:
@@ -80,11 +59,11 @@ async def replace_move(connection: Any, old: Move | None, new: Move | None) -> b
     await connection.execute("LOCK partitions IN EXCLUSIVE MODE")
     if await read_move(connection.fetch) != old:
         return False
-    await connection.execute("DELETE FROM meta WHERE name = $1", _ROW)
+    await connection.execute("DELETE FROM meta WHERE name = $1", MOVE_KEY)
     if new is None:
         await connection.execute(_REMOVE_GUARD)
         return True
-    await connection.execute("INSERT INTO meta VALUES ($1, $2)", _ROW, msgspec.json.encode(new))
+    await connection.execute("INSERT INTO meta VALUES ($1, $2)", MOVE_KEY, msgspec.json.encode(new))
     if old is None:
         body = _REFUSAL.format(cluster=literal(new.cluster))
         await connection.execute(_ADD_GUARD.format(body=literal(body)))

@@ -16,9 +16,9 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import gettempdir
 
-from allsource.storage.files.checkpoint import scratch, sweep
+from allsource.storage.files.checkpoint import built_at, scratch, sweep
 from allsource.storage.files.directory import claim_existing
-from allsource.storage.files.durable import DIRECTORY_MODE, explained
+from allsource.storage.files.durable import DIRECTORY_MODE, explained, fsync, fsync_directory
 from allsource.storage.files.format import now_rfc3339, read_format, write_format
 from allsource.storage.files.later_erasures import ERASURES, undone_erasures
 from allsource.storage.model.errors import StorageFault
@@ -56,9 +56,27 @@ class CheckpointCopy(RocksStorage):
             super().close()
 
 
+def copy_checkpoint(path: Path, target: Path) -> None:
+    """Create `target` as a durable copy of a checkpoint. Raises `StorageFault`, or as `built_at` does."""
+    if not is_checkpoint(path):
+        raise StorageFault(f"{path} is neither the backup of a directory nor a checkpoint")
+    checkpoint = claim_existing(path, read_only=True)
+    try:
+        with built_at(target) as place:
+            _copy_tree(path, place)
+            for each in place.rglob("*"):
+                if each.is_dir():
+                    fsync_directory(each)
+                else:
+                    with each.open("rb") as file:
+                        fsync(file.fileno())
+    finally:
+        checkpoint.release()
+
+
 def _copy_tree(source: Path, target: Path) -> None:
     """Copy a directory. RocksDB never changes a table or a blob file, so those are linked if possible."""
-    target.mkdir(DIRECTORY_MODE)
+    target.mkdir(DIRECTORY_MODE, exist_ok=True)
     for path in source.iterdir():
         if path.is_dir():
             _copy_tree(path, target / path.name)

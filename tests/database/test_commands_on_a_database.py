@@ -1,4 +1,4 @@
-"""The commands with `--node postgresql://...`."""
+"""The commands with `--node postgresql://...`, and those that act alike on a directory."""
 
 import asyncio
 import json
@@ -14,12 +14,13 @@ from allsource import Client, NewEvent, Park, Timer
 from allsource.cli.app import cli as root
 from allsource.cli.app import run
 from allsource.cli.database import store_at
-from allsource.cli.database_rules import NEED_NODES
+from allsource.cli.database_rules import DIRECTORY_NEEDS_NODES, NEED_NODES
 from allsource.client.client import without_maintenance
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.postgres.moving import Move, replace_move
 from allsource.storage.postgres.target import parse_target
 from tests.support.postgres import sql
+from tests.support.stores import new_directory
 from tests.waiting import DEADLINE_S
 
 PASSWORD = "hunter2"
@@ -88,6 +89,10 @@ def clear(connection):
 """
 TESTED_APART = {"serve", "relay", "outbox", "worker", "rebuild", "export", "import", "move"}
 
+on_both = pytest.mark.parametrize(
+    "url", [pytest.param("database", marks=pytest.mark.postgres), "directory"], indirect=True
+)
+
 
 @pytest.fixture
 def cli(capsys):
@@ -101,8 +106,10 @@ def cli(capsys):
 
 
 @pytest.fixture
-def url(own_url, few_partitions):
-    return own_url.replace("postgres@", f"postgres:{PASSWORD}@")
+def url(request, few_partitions, tmp_path):
+    if getattr(request, "param", "database") == "directory":
+        return new_directory(tmp_path / "store")
+    return request.getfixturevalue("own_url").replace("postgres@", f"postgres:{PASSWORD}@")
 
 
 @pytest.fixture
@@ -117,6 +124,9 @@ def test_every_command_works_on_a_database_or_names_the_alternative(cli, name):
     assert works != (name in NEED_NODES), "add the command to SESSION or to NEED_NODES"
     for option in () if works else ("--node ", "--node="):
         assert NEED_NODES[name] in cli(f"{name} {option}{UNUSED}", 2)
+    assert (works or name == "backup") != (name in DIRECTORY_NEEDS_NODES)
+    if name in DIRECTORY_NEEDS_NODES:
+        assert DIRECTORY_NEEDS_NODES[name] in cli(f"{name} --node rocksdb:///nonexistent", 2)
 
 
 @pytest.mark.parametrize(
@@ -163,10 +173,11 @@ async def fill(url):
         await running
 
 
-@pytest.mark.postgres
+@on_both
 def test_the_commands_work_on_a_database_and_fire_no_timer(on_database, url):
     asyncio.run(fill(url))
-    sql(url, "UPDATE timers SET queued_us = queued_us - 60000000")
+    if url.startswith("postgres"):
+        sql(url, "UPDATE timers SET queued_us = queued_us - 60000000")
     for line, expected in SESSION:
         printed = on_database(line)
         assert expected in printed, line
@@ -227,7 +238,7 @@ def test_the_check_fails_if_the_database_accepts_no_writes(on_database, url):
     assert "accepts no writes" in on_database("status --check", 1)
 
 
-@pytest.mark.postgres
+@on_both
 def test_a_rebuild_fires_no_timer(cli, on_database, url, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))

@@ -7,6 +7,8 @@ import pytest
 
 from allsource.client import BlockingClient, Client
 from allsource.database import dispatch  # noqa: F401 (loads the modules that `new_store` patches)
+from allsource.storage.files.format import STANDALONE
+from allsource.storage.open import open_storage
 from allsource.testing.node import MemoryNode
 from allsource.testing.store import MemoryStore
 
@@ -34,6 +36,13 @@ class Database:
 
     def blocking_client(self, **options):
         return BlockingClient(self.address, **{"timeout_s": 60, **options})
+
+
+def new_directory(path, partitions=4):
+    """The address of an empty store in a new directory."""
+    ids = {"cluster_id": STANDALONE, "node_id": STANDALONE}
+    open_storage(backend="rocksdb", data_dir=path, partitions=partitions, **ids).close()
+    return f"rocksdb://{path}"
 
 
 def set_partition_count(monkeypatch, partitions):

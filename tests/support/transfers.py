@@ -106,7 +106,7 @@ class _IdleDatabase(Database):
 
 @contextmanager
 def in_database(url, tmp_path, capsys, partitions=2):
-    """A `Cluster` in a database, whose clients fire no timers."""
+    """A `Cluster` in a database or a directory, whose clients fire no timers."""
     with pytest.MonkeyPatch.context() as patch:
         set_partition_count(patch, partitions)
         client = BlockingClient(url, timeout_s=60)

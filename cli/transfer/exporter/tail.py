@@ -135,8 +135,10 @@ class Tail:
     async def run(self, target: Target, begin: Begin) -> None:
         client = target.connect()
         if self._follow:
-            # On PostgreSQL, fail if the store moves to a cluster, instead of waiting for events forever.
+            # Without nodes, fail if the store has moved, instead of waiting for events forever.
             client._database_use = "follow"
+            if target.is_embedded:
+                note("allsource: warning: while this runs, no other process can append to the directory")
         async with client, _until_output_closes():
             if self._selection.stream and not self._follow:
                 await client.stream_info(self._selection.stream)  # raises if the stream is missing

@@ -1,4 +1,4 @@
-"""`allsource move`: takes the store of a PostgreSQL database to an empty cluster.
+"""`allsource move`: takes the store of a database or a directory to an empty cluster.
 
     command       the command and its options
     moving        the steps, and why they have their order
@@ -8,5 +8,6 @@
     import_marks  the marks that record erasures and kept events for later imports
     copying       runs `export` and `import`
 
-The guard in the database is in `storage.postgres.moving`.
+A directory can also move to a database. The code calls every source the database, and every destination
+the cluster. The source's record of the move is in `storage.embedded.move_record`.
 """

@@ -103,7 +103,7 @@ class MovedGroup:
         name, old = self._name, []
         if discarded := await self._database.group(name).discarded():
             count = pluralize(len(discarded), "discarded event")
-            note(f"allsource: group {name!r} has {count}, which only the database lists")
+            note(f"allsource: group {name!r} has {count}, which only the old store lists")
         commits, skips = map(self._source.marks_named, (committed_mark(name), skip_mark(name)))
         for partition, _, position, end in self._state.partitions:
             # `commits` mirrors the positions in the table, and has generation 0 until it is first set. The

@@ -1,4 +1,4 @@
-"""Moves a database's store to a cluster. The database records the stage, so an interrupted move can be
+"""Moves a standalone store to a cluster. The source records the stage, so an interrupted move can be
 repeated.
 
 1. `checking`: recording the move installs a *guard* that makes the store read-only. The preconditions are
@@ -14,16 +14,15 @@ import asyncio
 import secrets
 import time
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import partial
 from io import BufferedReader
 
 import click
 from msgspec.structs import replace
 
-from allsource.cli.database import store_at
 from allsource.cli.options import NOTHING_CHANGED
 from allsource.cli.output import note, say
+from allsource.cli.standalone import Standalone, open_standalone
 from allsource.cli.targets import Target
 from allsource.cli.transfer.destination import CALL_S, Destination
 from allsource.cli.transfer.importer.checking import CLOCK_TOLERANCE_US, newest_of
@@ -36,43 +35,37 @@ from allsource.cli.transfer.quotas import quotas_in
 from allsource.client import Client
 from allsource.client.client import limits_of
 from allsource.common.subscriptions.subscription import first_of
-from allsource.database.store import Store
+from allsource.storage.embedded.move_record import Move
 from allsource.storage.model.appends.append import MARKS_MAX, policy_request
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.partition import KEPT_IDS_MARK
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.model.times import as_microseconds, rfc3339
-from allsource.storage.postgres.freshness import LEASE_S
-from allsource.storage.postgres.moving import Move, read_move, replace_move
+from allsource.storage.model.times import as_datetime, rfc3339
 
 _UNFINISHED = (
-    "allsource: the move is unfinished, and the database's store is read-only. Run the same command again,"
-    " or add --abandon to continue on the database"
+    "allsource: the move is unfinished, and the old store is read-only. Run the same command again, or add"
+    " --abandon to continue on the old store"
 )
 _DRY_RUN_AHEAD_US = 10_000_000
 """How far in the future an event may be dated in a dry run. That time passes before the real move."""
-_SIZE = """
-    SELECT coalesce(sum(size), 0)::bigint FROM (
-        SELECT stream_id, octet_length(record) AS size FROM timers UNION ALL
-        SELECT stream_id, octet_length(data) + octet_length(metadata_bytes) + octet_length(event_type)
-            + coalesce(octet_length(labels::text), 0) + 64 FROM events
-    ) AS stored WHERE stream_id ^@ ANY ($1::text[])
-"""
-"""An upper bound on the size that a cluster counts for the streams with these prefixes."""
 
 
 async def move_store(url: str, target: Target, marks: str | None, *, dry_run: bool = False) -> None:
     """Begin or continue a move. `marks` is the value of `--marks`."""
     source = Target((url,), "", timeout_s=max(target.timeout_s, CALL_S))
-    async with source.connect() as database, store_at(url) as store:
+    async with source.connect() as database, open_standalone(url) as store:
         async with target.connect() as client:
             view = await client.cluster()
-            name = f"cluster {view['cluster_id']!r} at {', '.join(target.addresses)}"
+            name = (
+                view.get("database") or f"cluster {view['cluster_id']!r} at {', '.join(target.addresses)}"
+            )
             http = ", ".join(node["http_address"] for node in view["nodes"])
             cluster = Destination(client, len(view["partitions"]))
             # The founding id tells this cluster from another one with the same name.
-            new = Move(secrets.token_hex(8), view["founding_id"], f"{name} (HTTP: {http})", marks)
+            new = Move(
+                secrets.token_hex(8), view["founding_id"], name + f" (HTTP: {http})" * bool(http), marks
+            )
             moving = _Moving(store, database, target, cluster)
             if dry_run:
                 await moving.preview(new, source)
@@ -83,49 +76,51 @@ async def move_store(url: str, target: Target, marks: str | None, *, dry_run: bo
 
 async def abandon_move(url: str, *, force: bool) -> None:
     """Remove the guard of an unfinished move."""
-    async with store_at(url) as store:
-        move = await read_move(store.fetch)
+    async with open_standalone(url) as store:
+        move = await store.move()
         if move is None:
-            say(f"{store.target.description} has no move to abandon")
+            say(f"{store.description} has no move to abandon")
             return
         if move.stage == "done":
             raise click.ClickException(f"the store has moved to {move.cluster}, and cannot move back")
         if move.stage == "starting" and not force:
             raise click.ClickException(
-                f"timers may have fired and groups may have run on {move.cluster}, and the database would"
+                f"timers may have fired and groups may have run on {move.cluster}, and the old store would"
                 " repeat that. Finish the move, or remove that cluster and pass --force"
             )
         await _record(store, move, None)
-        say(f"the database accepts writes again. Remove {move.cluster}, which may have a partial copy")
+        say(f"the old store accepts writes again. Remove {move.cluster}, which may have a partial copy")
 
 
-async def _record(store: Store, old: Move | None, new: Move | None) -> None:
-    """Replace the database's record of the move, if it is still `old`. None means no move, and so no
+async def _record(store: Standalone, old: Move | None, new: Move | None) -> None:
+    """Replace the source's record of the move, if it is still `old`. None means no move, and so no
     guard."""
-    if not await store._transact(partial(replace_move, old=old, new=new)):
-        raise click.ClickException("another `allsource move` has changed this database's move meanwhile")
+    if not await store.replace_move(old, new):
+        raise click.ClickException("another `allsource move` has changed this store's move meanwhile")
 
 
 @dataclass(frozen=True, slots=True)
 class _Moving:
-    """One run of the command. `store` runs SQL in the source, and `database` is its client. `target` and
+    """One run of the command. `store` is the source, and `database` is its client. `target` and
     `cluster` are the destination's address and client."""
 
-    store: Store
+    store: Standalone
     database: Client
     target: Target
     cluster: Destination
 
     async def run(self, new: Move) -> None:
         """Begin the move `new`, or continue the recorded one."""
-        move = await read_move(self.store.fetch)
+        move = await self.store.move()
         if move is None:
             await self._check(new)  # before the guard, which would break a running application
             await _record(self.store, None, new)
             move = new
         if move.founding_id != new.founding_id:
             status = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
-            raise click.ClickException(f"this is another cluster. The move to {move.cluster} {status}")
+            raise click.ClickException(
+                f"this is another {self.target.kind}. The move to {move.cluster} {status}"
+            )
         # A repeated command may omit `--marks`, but not change it.
         if new.marks not in (None, move.marks) and move.marks:
             raise click.ClickException(f"the move has begun with --marks {move.marks}")
@@ -144,7 +139,7 @@ class _Moving:
 
     async def preview(self, new: Move, source: Target) -> None:
         """Print the estimate and the obstacles of a dry run."""
-        if move := await read_move(self.store.fetch):
+        if move := await self.store.move():
             status = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
             raise click.ClickException(f"the move to {move.cluster} {status}")
         obstacles = await self._obstacles(new, _DRY_RUN_AHEAD_US)
@@ -178,19 +173,20 @@ class _Moving:
         streams = await client.list_streams(limit=1, complete=True)  # likewise for a restricted reader
         if not (await newest_of(self.cluster)).is_unused or [_ async for _ in client.scan_timers()]:
             found = f"the stream {streams[0].stream!r}" if streams else "groups, timers or deleted events"
+            empty = "stop all its nodes, delete their data directories, and start them again"
             obstacles.append(
-                f"{move.cluster} is not empty: it has {found}. If nobody needs its data, stop all its"
-                " nodes, delete their data directories, and start them again"
+                f"{move.cluster} is not empty: it has {found}. If nobody needs its data,"
+                f" {'drop its schema' if self.target.database else empty}"
             )
         for quota in quotas_in(await client.cluster()):
-            ((size,),) = await self.store.fetch(_SIZE, list(quota.namespace.stream_prefixes))
+            size = await self.store.size_of(quota.namespace.stream_prefixes)
             obstacles += filter(None, [quota.shortage(size)])
         return [*source.obstacles(self.cluster.partitions, move.marks), *map(Obstacle, obstacles)]
 
     async def _finish(self, move: Move) -> None:
         """Run what remains of the stages `copying` and `starting`."""
-        store, leases_end = self.store, time.monotonic() + LEASE_S
-        note("allsource: the database's store is read-only now. A million events take minutes to copy")
+        store, leases_end = self.store, time.monotonic() + self.store.lease_s
+        note("allsource: the old store is read-only now. A million events take minutes to copy")
         if move.stage == "checking":
             previous, move = move, replace(move, stage="copying")
             await _record(store, previous, move)
@@ -226,18 +222,17 @@ class _Moving:
         Those positions are found by time, because an application that started too early may have appended
         newer events."""
         cluster = self.cluster
-        ((oldest, newest),) = await self.store.fetch("SELECT min(timestamp), max(timestamp) FROM events")
+        oldest_us, newest_us = await self.store.times_us()
         for group in groups:
-            await group.create_paused(as_microseconds(oldest))
+            await group.create_paused(oldest_us)
         has_same_partitions = cluster.partitions == self.store.partition_count
         # This mark counts the appends whose ids stay known after a deletion (rule 137).
-        kept = await self.store.marks([(each, KEPT_IDS_MARK) for each in range(self.store.partition_count)])
-        keeps_ids = any(mark.position for mark in kept)
+        keeps_ids = any(mark.position for _, mark in await self.store.marks([KEPT_IDS_MARK]))
         await copy_events(file, self.target, has_same_partitions=has_same_partitions, keeps_ids=keeps_ids)
-        if newest is None:
+        if not newest_us:
             return (0,) * cluster.partitions
-        # Finds the position of a partition's first event after `newest`, or else its next free position.
-        first_after = partial(first_of, cluster.client._feed, start=newest + timedelta(microseconds=1))
+        # Finds the position of a partition's first event after that time, or else its next free position.
+        first_after = partial(first_of, cluster.client._feed, start=as_datetime(newest_us + 1))
         partitions = [EventSource("partition", partition) for partition in range(cluster.partitions)]
         return tuple([await cluster.retrying(first_after, each) - 1 for each in partitions])
 

@@ -11,10 +11,10 @@ from contextlib import suppress
 from tempfile import TemporaryFile, gettempdir
 from typing import NamedTuple
 
+from allsource.cli.standalone import Standalone
 from allsource.cli.targets import Target
 from allsource.cli.transfer.exporter.export import Export
 from allsource.client.client import for_export
-from allsource.database.store import Store
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import Selection
 
@@ -23,13 +23,6 @@ _MOVE_PER_EXPORT = 7
 """The duration of a move, as a multiple of the duration of its export."""
 _EXPORTS_ON_DISK = 3
 """The temporary disk space of a move, as a multiple of the export's size."""
-_SURVEY = """
-    SELECT count(*), min(stream_id) FILTER (WHERE octet_length(data) + octet_length(metadata_bytes) > $1),
-        (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'partitions'::regclass)
-    FROM events
-"""
-"""Selects the number of events, a stream with an event over $1 bytes, and whether this role owns the
-store."""
 
 
 class Preview(NamedTuple):
@@ -39,9 +32,9 @@ class Preview(NamedTuple):
     obstacles: list[str]
 
 
-async def preview_copy(source: Target, store: Store, event_bytes_max: int) -> Preview:
+async def preview_copy(source: Target, store: Standalone, event_bytes_max: int) -> Preview:
     """Predict the copy of a store to a cluster that accepts events of up to `event_bytes_max`."""
-    ((events, too_large, is_owner),) = await store.fetch(_SURVEY, event_bytes_max)
+    events, too_large, is_owner = await store.survey(event_bytes_max)
     export_s, export_bytes = await _extrapolate_export(source, events)
     pause_s, disk_bytes = _MOVE_PER_EXPORT * export_s, _EXPORTS_ON_DISK * export_bytes
     pause = f"{pause_s / 60:,.0f} min" if pause_s >= 120 else f"{max(1, pause_s):.0f} s"

@@ -7,30 +7,19 @@ from math import inf
 from typing import NamedTuple
 
 from allsource.cli.consumers.groups import states_of_groups
+from allsource.cli.standalone import Standalone
 from allsource.client import Client, Mark
 from allsource.common.groups.erasure_progress import awaits_erasure
 from allsource.common.groups.group_control import GroupState
-from allsource.database.store import Store
-from allsource.outbox.schema import HELD
+from allsource.common.groups.origin import read_origin
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.stream_names.groups import mark_of_group, own_table_mark, table_mark
 
 _OUTBOX = "outbox:"
-_MARKS = "SELECT partition_id, name, position, generation FROM marks WHERE NOT name ^@ ANY ($1::text[])"
 _REBUILT_MARKS = [SYSTEM_PREFIX, "import:", "allsource:", f"{_OUTBOX}at:"]
 """The prefixes of the marks that the cluster, the import and the relay set again by themselves, or that
 `import_marks` copies."""
-_SCHEMAS_WITH_OUTBOX = """
-    SELECT relnamespace::regnamespace::text FROM pg_class
-    WHERE relname IN ('allsource_outbox', 'allsource_outbox_relay') AND relkind = 'r'
-      AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'SELECT')
-    GROUP BY relnamespace HAVING count(*) = 2
-"""
-_OUTBOX_STATE = f"""
-    SELECT (SELECT outbox FROM {{0}}.allsource_outbox_relay), count(*), bool_or(state = {HELD})
-    FROM {{0}}.allsource_outbox
-"""
 
 
 class Obstacle(NamedTuple):
@@ -54,22 +43,24 @@ class Source(NamedTuple):
     """The name prefixes of the marks of those outboxes."""
     before_erasures: set[str]
     """The read models that have not reached the notice of an erasure."""
+    unconverted: set[str]
+    """The read models whose tables still have the positions from before an earlier move."""
 
     @classmethod
-    async def read(cls, client: Client, store: Store) -> Source:
+    async def read(cls, client: Client, store: Standalone) -> Source:
         groups = await states_of_groups(client, counting_s=inf)
         marks: list[dict[str, Mark]] = [{} for _ in range(store.partition_count)]
-        for partition, name, position, generation in await store.fetch(_MARKS, _REBUILT_MARKS):
-            marks[partition][name] = Mark(name, position, generation)
+        for partition, mark in await store.marks(_REBUILT_MARKS, others=True):
+            marks[partition][mark.name] = mark
         rows, outboxes = {}, []
-        for (schema,) in await store.fetch(_SCHEMAS_WITH_OUTBOX):
-            ((outbox, count, has_held),) = await store.fetch(_OUTBOX_STATE.format(schema))
+        for schema, (outbox, count, has_held) in (await store.outboxes()).items():
             # An outbox belongs to this store if it has a mark here. One without an id may belong to any.
             if outbox is None or f"{_OUTBOX}{outbox}" in marks[0]:
                 rows[schema] = count, has_held
                 outboxes += [f"{_OUTBOX}{outbox}"] if outbox else []
         before_erasures = {group.name for group in groups if await _awaits_erasure(client, group)}
-        return cls(groups, marks, rows, tuple(outboxes), before_erasures)
+        unconverted = {group.name for group in groups if await _is_unconverted(client, group.name, marks)}
+        return cls(groups, marks, rows, tuple(outboxes), before_erasures, unconverted)
 
     def marks_named(self, name: str) -> list[Mark]:
         """A mark in each partition, with zeros where it is not set."""
@@ -155,6 +146,7 @@ class Source(NamedTuple):
             ),
         }
         lasting = {
+            "has not run since it was moved here: start a worker once": group.name in self.unconverted,
             f"has {pluralize(group.parked, 'parked event')}: replay or discard each": group.parked,
             "has its own class of table, whose positions cannot be converted: delete the group, and empty"
             " its table and its read model": has_custom_table,
@@ -167,6 +159,14 @@ class Source(NamedTuple):
             for why, applies in (transient | lasting).items()
             if applies
         ]
+
+
+async def _is_unconverted(client: Client, group: str, marks: list[dict[str, Mark]]) -> bool:
+    """A member converts its table before its first claim, which raises the generation."""
+    if (origin := await read_origin(client, group)) is None:
+        return False
+    claims = [mark.generation for by_name in marks if (mark := by_name.get(mark_of_group(group)))]
+    return max(claims, default=0) <= origin.generation and await client.group(group).has_table()
 
 
 async def _awaits_erasure(client: Client, group: GroupState) -> bool:

@@ -443,8 +443,7 @@ class PartitionWorker:
         self._shared.histories.setdefault(partition, current_history(self.lineage))
         position = self._shared.positions.for_claim(self._release, self.lineage, self._reports)
         self._position: ClaimPosition = position
-        if not self._access.can_move:
-            await persist(partial(position.convert, self._store, partition), self._given_up)
+        await persist(partial(position.convert, self._store, partition), self._given_up)
 
         async def begin() -> int:
             await position.note_start(self._store, partition, self._feed.partition_count)

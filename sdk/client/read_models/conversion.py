@@ -1,4 +1,4 @@
-"""Converts a table's positions from those of a database to those of the cluster, after `allsource move`.
+"""Converts a table's positions from those of the old store to those of the new one, after `allsource move`.
 
 The group had handled all events, so it continues after the copied ones, whatever the number of partitions.
 That is right only for the table that has their effects, so an older copy is refused. One transaction
@@ -41,8 +41,8 @@ async def convert(table: SqlTable, driver: Driver, group: str, origin: Origin) -
     for partition, old in enumerate(origin.old):
         if fault := _fault_of(group, found.get(partition, {}), old):
             raise HandlerFailed(
-                f"group {group!r} was moved from a database, and its table is not the one of that moment:"
-                f" in the database's partition {partition}, {fault}. Use the read model's newest copy, or"
+                f"group {group!r} was moved from another store, and its table is not the one of that time:"
+                f" in the old store's partition {partition}, {fault}. Use the read model's newest copy, or"
                 " call the consumer's `rebuild`",
                 reason=HistoryChanged.code,
             )

@@ -1,4 +1,4 @@
-"""`allsource move`, from a database to a node in this process."""
+"""`allsource move`, from a database or a directory to a node in this process."""
 
 import asyncio
 import sqlite3
@@ -35,6 +35,7 @@ from allsource.client.consuming.consumer import handled_position
 from allsource.outbox import Outbox, Relay
 from allsource.outbox.schema import CREATE
 from allsource.outbox.term import _is_rejection
+from allsource.storage.embedded.log_engine import LogEngine
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.errors import HistoryChanged, Rejected
 from allsource.storage.model.partition import partition_of
@@ -45,6 +46,7 @@ from allsource.typed import Aggregate, EventTypes, Typed
 from tests.node.users import grant
 from tests.outbox.shop import Shop
 from tests.support.postgres import sql
+from tests.support.stores import new_directory
 from tests.support.transfers import in_database
 from tests.waiting import DEADLINE_S
 
@@ -53,10 +55,16 @@ pytestmark = pytest.mark.postgres
 PASSWORD = "not-to-be-printed"
 PARTITIONS = 4
 
+from_both = pytest.mark.parametrize("source", ["database", "directory"], indirect=True)
+
 
 @pytest.fixture
-def source(own_url, tmp_path, capsys):
-    with in_database(f"{own_url}&password={PASSWORD}", tmp_path, capsys, PARTITIONS) as source:
+def source(request, tmp_path, capsys):
+    if getattr(request, "param", "database") == "directory":
+        url = new_directory(tmp_path / "store", PARTITIONS)
+    else:
+        url = f"{request.getfixturevalue('own_url')}&password={PASSWORD}"
+    with in_database(url, tmp_path, capsys, PARTITIONS) as source:
         for number in range(8):
             source.add(f"s-{number}", number)
         yield source
@@ -159,7 +167,9 @@ def interrupted(source, cluster, owner, name, call=1):
         assert "interrupted here" in move(source, cluster, status=1)
 
 
-@pytest.mark.parametrize("partitions", [3, 5])
+@pytest.mark.parametrize(
+    ("source", "partitions"), [("database", 3), ("database", 5), ("directory", 5)], indirect=["source"]
+)
 def test_everything_arrives_and_groups_continue(source, start, model, partitions, monkeypatch):
     cluster, streams, is_ordered = start(partitions), [f"s-{n}" for n in range(8)], partitions == 5
     source.add("s-1", 8, -1)
@@ -176,6 +186,7 @@ def test_everything_arrives_and_groups_continue(source, start, model, partitions
 
     move(source, cluster)
     monkeypatch.setattr("allsource.storage.postgres.freshness.check_not_moved", AsyncMock())
+    monkeypatch.setattr(LogEngine, "check_not_moved", AsyncMock())
 
     until(lambda: cluster.data("s-4") == {1: 4, 2: 9})
     assert source.data("s-4") == {1: 4}
@@ -197,6 +208,7 @@ def test_everything_arrives_and_groups_continue(source, start, model, partitions
     assert cluster.verify() == []
 
 
+@from_both
 def test_a_move_keeps_the_ids_that_an_import_has_kept(source, start):
     source.write([{"stream": "rows", "type": "T", "data": 1, "id": "00000000-0000-0000-0000-000000000001"}])
     source.load()
@@ -208,6 +220,7 @@ def test_a_move_keeps_the_ids_that_an_import_has_kept(source, start):
     assert "--keep-ids" in cluster.export()
 
 
+@from_both
 def test_erased_data_stays_away_after_a_move(source, start, tmp_path):
     """Each stream loses its data in another way, and has an export from before that."""
     other, db, private = start(), source.db, partial(NewEvent.json, "T", "private")
@@ -252,6 +265,7 @@ async def test_a_repository_in_a_database_records_an_erasure_by_label(own_url):
             assert bool((await events.read_mark(0, LABEL_ERASURE_MARK)).position) != dry_run
 
 
+@from_both
 def test_the_marks_of_imports_follow_their_streams(source, start):
     cluster, marks = start(3), []
     source.db.delete("s-1")
@@ -265,6 +279,7 @@ def test_the_marks_of_imports_follow_their_streams(source, start):
         assert cluster.db.read_mark(partition, mark.name).position == mark.position
 
 
+@from_both
 def test_a_repeat_finishes_a_move_that_ends_at_each_step(source, start, model):
     cluster, stop_after = start(PARTITIONS), partial(interrupted, source)
     source.db.append("s-0", [], timers=[timer("overdue", -1, 8), timer("later", 1, 99)])
@@ -382,7 +397,7 @@ def test_an_append_just_before_the_guard_refuses_the_move(source, start, monkeyp
 
     async def late(store, old, new):
         if old is None:
-            await store.append_to_stream("s-0", [NewEvent.json("T", 8)])
+            await asyncio.to_thread(source.add, "s-0", 8)
         await record(store, old, new)
 
     monkeypatch.setattr(moving, "_record", late)
@@ -577,8 +592,35 @@ def test_the_copy_of_timers_shows_its_progress(source, start, monkeypatch):
     assert "the timers of 1 stream" in move(source, start())
 
 
+@pytest.mark.parametrize("source", ["directory"], indirect=True)
+def test_a_directory_moves_to_a_database_and_from_there_to_a_cluster(
+    source, start, model, own_url, tmp_path, capsys
+):
+    model.follow(source)
+    source.db.append("s-4", [], timers=[timer("later", 1, 99)])
+    with in_database(own_url, tmp_path, capsys, PARTITIONS) as database:
+        assert "copying 9 events" in move(source, database, "--dry-run")
+        interrupted(source, database, moving, "_record")
+        with pytest.raises(Rejected, match="takes it to"):
+            source.add("s-0", 8)
+        assert run(["move", source.node.address, "--abandon"]) == 0
+        source.add("s-0", 8)
+        model.follow(source)
+        move(source, database)
+
+        cluster = start()
+        assert "has not run since it was moved here" in move(database, cluster, status=1)
+        database.add("s-1", 9)
+        assert model.follow(database, on_empty_table="raise") == list(range(10))
+        move(database, cluster)
+    cluster.add("s-2", 10)
+    assert model.follow(cluster, on_empty_table="raise") == list(range(11))
+    assert [each.name for each in cluster.db.scan_timers()] == ["later"]
+
+
 def test_wrong_addresses_are_refused(source, start, own_url):
     cluster = start()
     assert cluster.run("move", "127.0.0.1:1")[0] == 2
     assert run(["move", own_url, "--node", own_url]) == 2
+    assert cluster.run("move", "memory://")[0] == 2
     assert cluster.run("move", f"{own_url}_misspelled")[0] != 0

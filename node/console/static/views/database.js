@@ -21,6 +21,7 @@ const POLICIES_MS = 30_000;
 const GROUPS_MAX = 10;
 const UNKNOWN = { level: "muted", sentence: "The database's health is unknown.", margin: "The server does not respond." };
 const UNAVAILABLE = { level: "bad", sentence: "The database is unavailable.", margin: "Check PostgreSQL and the network to it." };
+const FAILED = { level: "bad", sentence: "The store is unavailable.", margin: "See the server's log." };
 
 function render(root, params, signal) {
   const health = h("div", { role: "status", "aria-label": "Health" });
@@ -31,14 +32,15 @@ function render(root, params, signal) {
     (can("ops") || can("consume")) && groups,
     (can("ops") || can("delete")) && retentionCard(signal));
   const { database, server_version: serverVersion, version } = cluster();
-  root.append(page("Overview", { subtitle: `${database} · PostgreSQL ${serverVersion} · allsource ${version}` },
+  const server = serverVersion && ` · PostgreSQL ${serverVersion}`;
+  root.append(page("Overview", { subtitle: `${database}${server} · allsource ${version}` },
     h("div", { class: "card health" }, health, figures),
     details));
 
   let checks = null;
   const draw = () => {
     const status = cluster();
-    const failure = connection().state === "lost" ? UNKNOWN : outage() && UNAVAILABLE;
+    const failure = connection().state === "lost" ? UNKNOWN : outage() && (serverVersion ? UNAVAILABLE : FAILED);
     const found = databaseWarningsOf(status, checks);
     details.hidden = figures.hidden = Boolean(failure);
     update(health, healthSummary(failure ?? databaseHealthOf(status, found, checks)));
@@ -46,7 +48,9 @@ function render(root, params, signal) {
     update(warnings,
       found.map((warning) => warningBox(warning)),
       found.some(({ steps }) => steps.some((step) => step.command)) &&
-        h("p", { class: "hint" }, "The commands need the database's URL in ALLSOURCE_NODE."));
+        h("p", { class: "hint" }, serverVersion
+          ? "The commands need the database's URL in ALLSOURCE_NODE."
+          : "The commands need the directory's address in ALLSOURCE_NODE. Stop this server before you run them."));
   };
   followChecks((newest) => {
     checks = newest;
