@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+from annotationlib import Format
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
@@ -612,7 +613,10 @@ def test_the_blocking_client_has_the_same_calls_and_arguments() -> None:
     calls, blocking = public(Client), public(BlockingClient)
     assert calls.keys() == blocking.keys()
     for name in [*calls, "__init__", "connect"]:
-        one, other = (inspect.signature(getattr(cls, name)) for cls in (Client, BlockingClient))
+        one, other = (
+            inspect.signature(getattr(cls, name), annotation_format=Format.STRING)
+            for cls in (Client, BlockingClient)
+        )
         assert one.parameters == other.parameters, name
         assert all(p.kind is not p.VAR_KEYWORD for p in other.parameters.values()), name
     assert inspect.signature(Client).parameters == inspect.signature(Client.connect).parameters
