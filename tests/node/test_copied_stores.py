@@ -302,7 +302,7 @@ async def test_a_repository_starts_a_history_only_in_a_copy_and_keeps_its_polici
     for _ in range(2):
         async with open_repository(f"rocksdb://{data}") as events:
             assert len(await feed_of(events).lineage(source)) == 2
-            assert not events._has_inherited_policies()
+            assert not events._engine.has_inherited_policies()
 
 
 async def test_a_missing_store_is_not_restored(tmp_path):
