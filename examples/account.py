@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from allsource import Client, Event, NewEvent, NotFound, WrongExpectedVersion
 
-NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
+ADDRESSES = sys.argv[1:] or ["memory://"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 
@@ -83,7 +83,7 @@ async def withdraw(client: Client, name: str, amount: int) -> str:
 
 async def main() -> None:
     name = f"account-{uuid.uuid4()}"
-    async with Client(NODES, secret=SECRET) as client:
+    async with Client(ADDRESSES, secret=SECRET) as client:
         await change(client, name, lambda account: account.deposit(100))
         for outcome in sorted(await asyncio.gather(*[withdraw(client, name, 60) for _ in range(2)])):
             print(outcome)

@@ -10,7 +10,7 @@ import uuid
 
 from allsource import Client, NewEvent, NotFound, WrongExpectedVersion
 
-NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
+ADDRESSES = sys.argv[1:] or ["memory://"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 
@@ -43,7 +43,7 @@ async def reserve(client: Client, show: str, seat: str, guest: str) -> bool:
 
 async def main() -> None:
     show = f"show-{uuid.uuid4()}"
-    async with Client(NODES, secret=SECRET) as client:
+    async with Client(ADDRESSES, secret=SECRET) as client:
         wishes = {"Ada": "A1", "Grace": "A2", "Edsger": "A1"}
         got = await asyncio.gather(*[reserve(client, show, seat, guest) for guest, seat in wishes.items()])
         print(f"{sum(got)} of {len(got)} guests have got their seat")

@@ -1,4 +1,4 @@
-"""An embedded store, without a cluster: `python embedded.py rocksdb:///var/lib/shop`.
+"""A repository, which loads and saves streams as objects: `python embedded.py rocksdb:///var/lib/shop`.
 
 The same program runs with `memory://` (not persistent, for tests), with PostgreSQL, and with a cluster:
 `allsource://127.0.0.1:7101?secret=...`.

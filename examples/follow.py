@@ -11,7 +11,7 @@ import uuid
 
 from allsource import Client, NewEvent
 
-NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
+ADDRESSES = sys.argv[1:] or ["memory://"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 
@@ -34,7 +34,7 @@ async def write(client: Client, stream: str) -> None:
 
 async def main() -> None:
     stream = f"thermometer-{uuid.uuid4()}"
-    async with Client(NODES, secret=SECRET) as client:
+    async with Client(ADDRESSES, secret=SECRET) as client:
         writer = asyncio.create_task(write(client, stream))
         cursor = await read_some(client, stream, cursor="", count=3)
         print("stopped, and goes on from there:")

@@ -5,7 +5,7 @@ of events, and its id is the cursor after that batch. If the connection breaks o
 browser reconnects with the last id that it received, so no order is missed or shown twice. (A node serves
 such a stream too, at `GET /v1/subscribe`, but only to pages of its own origin.)
 
-    python live_page.py NODE...    # then open http://127.0.0.1:8000
+    python live_page.py [ADDRESS...]    # then open http://127.0.0.1:8000
 """
 
 import json
@@ -19,7 +19,7 @@ from aiohttp import web
 
 from allsource import Batch, Client, InvalidRequest, NewEvent
 
-NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
+ADDRESSES = sys.argv[1:] or ["memory://"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 PORT = int(os.environ.get("PORT", "8000"))
 SHOWN = timedelta(minutes=10)
@@ -67,7 +67,7 @@ CLIENT = web.AppKey("client", Client)
 
 async def connect(app: web.Application) -> AsyncIterator[None]:
     """One client for all pages."""
-    async with Client(NODES, secret=SECRET) as app[CLIENT]:
+    async with Client(ADDRESSES, secret=SECRET) as app[CLIENT]:
         yield
 
 

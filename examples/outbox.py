@@ -18,13 +18,14 @@ import aiohttp
 from aiohttp import web
 
 from allsource import Client, Consumer, Context, Event, NewEvent
+from allsource.worker import running
 
-NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
+ADDRESSES = sys.argv[1:] or ["memory://"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 
 def outbox(client: Client, http: aiohttp.ClientSession, prefix: str) -> Consumer:
-    """The worker that notifies the carrier. Run it in as many processes as you like."""
+    """The worker that notifies the carrier."""
 
     @client.consumer("outbox", prefix=prefix, types=["OrderPaid"], concurrency=8, poison="wait")
     async def send(event: Event, context: Context) -> None:
@@ -66,18 +67,14 @@ async def main() -> None:
 
     shop = f"order-{uuid.uuid4()}"
     async with (
-        Client(NODES, secret=SECRET) as client,
+        Client(ADDRESSES, secret=SECRET) as client,
         aiohttp.ClientSession(f"http://{host}:{port}") as http,
     ):
         for number in range(12):
             paid = NewEvent.json("OrderPaid", {"to": f"guest {number}"})
             await client.append(f"{shop}-{number}", [NewEvent.json("OrderPlaced", None), paid])
-        consumer = outbox(client, http, shop)
-        working = asyncio.create_task(consumer.run())
-        while (await client.group("outbox").state()).lag or len(carrier.parcels) < 12:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-        consumer.stop()
-        await working
+        async with running(outbox(client, http, shop)):
+            await client.group("outbox").caught_up()
     await runner.cleanup()
     guests = set(carrier.parcels.values())
     print(

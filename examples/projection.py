@@ -1,7 +1,7 @@
 """A projection into SQLite: bank accounts, each event counted exactly once.
 
-The balances and the consumer's position are updated in one transaction. Run it in as many processes as you
-like, and kill any of them: the workers share the accounts, and no event is counted twice.
+The balances and the consumer's position are updated in one transaction. On a cluster, run as many workers
+as you like, and kill any of them: they share the accounts, and no event is counted twice.
 
     python projection.py                       # opens some accounts, and shows what is in them
     python projection.py --worker FILE NODE... # a worker, until it is killed
@@ -17,9 +17,10 @@ import uuid
 from pathlib import Path
 
 from allsource import Client, Consumer, Event, NewEvent, Notice, SqliteTable
+from allsource.worker import running
 
 IS_WORKER = sys.argv[1:2] == ["--worker"]
-NODES = sys.argv[3 if IS_WORKER else 1 :] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
+ADDRESSES = sys.argv[3 if IS_WORKER else 1 :] or ["memory://"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 
@@ -51,7 +52,7 @@ def projection(client: Client, database: sqlite3.Connection, group: str, prefix:
 
 
 async def work(file: Path, prefix: str = "account-") -> None:
-    async with Client(NODES, secret=SECRET) as client:
+    async with Client(ADDRESSES, secret=SECRET) as client:
         worker = projection(client, open_database(file), "accounts", prefix)
         # Partitions are reassigned at once after a clean stop, and a few seconds after a kill.
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop)
@@ -60,18 +61,13 @@ async def work(file: Path, prefix: str = "account-") -> None:
 
 async def main(file: Path) -> None:
     bank = f"account-{uuid.uuid4()}"
-    async with Client(NODES, secret=SECRET) as client:
+    async with Client(ADDRESSES, secret=SECRET) as client:
         for number in range(5):
             deposits = [NewEvent.json("Deposited", {"cents": 100}) for _ in range(number + 1)]
             await client.append(f"{bank}-{number}", [*deposits, NewEvent.json("Withdrawn", {"cents": 50})])
         database = open_database(file)
-        consumer = projection(client, database, bank, bank)
-        working = asyncio.create_task(consumer.run())
-        total = "SELECT sum(balance) FROM accounts"
-        while database.execute(total).fetchone()[0] != 1500 - 250:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-        consumer.stop()
-        await working
+        async with running(projection(client, database, bank, bank)):
+            await client.group(bank).caught_up()
     for (balance,) in database.execute("SELECT balance FROM accounts ORDER BY id"):
         print(f"{balance / 100:.2f}")
 

@@ -7,12 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 from allsource import BlockingClient, NewEvent
 
-NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
+ADDRESSES = sys.argv[1:] or ["memory://"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 journal = f"journal-{uuid.uuid4()}"
 
-with BlockingClient(NODES, secret=SECRET) as client:
+with BlockingClient(ADDRESSES, secret=SECRET) as client:
 
     def note(number: int) -> int:
         """Return the version assigned to the note."""

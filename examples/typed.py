@@ -13,7 +13,7 @@ from typing import Any
 from allsource import Client, NewEvent
 from allsource.typed import Aggregate, EventTypes, Typed
 
-NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
+ADDRESSES = sys.argv[1:] or ["memory://"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 types = EventTypes["Lent | Returned"]()
@@ -65,7 +65,7 @@ class Library:
 
 async def main() -> None:
     name = f"book-{uuid.uuid4()}"
-    async with Client(NODES, secret=SECRET) as client:
+    async with Client(ADDRESSES, secret=SECRET) as client:
         library = Library(client)
         await client.append(name, NewEvent.json("Lent", {"reader": "Ada"}))  # written by an older version
         for lent in await library.events.read_stream(name):

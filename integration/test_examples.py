@@ -1,4 +1,4 @@
-"""Every program in `examples/` runs unchanged against a real cluster and prints the expected output."""
+"""Every program in `examples/` runs unchanged and prints the expected output."""
 
 import asyncio
 import re
@@ -8,7 +8,6 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from integration.harness import PATIENCE_S, Clusters
 from tests.storage.postgres_server import PostgresServer
@@ -24,31 +23,37 @@ async def output(process: asyncio.subprocess.Process) -> str:
     return said.decode()
 
 
-async def run(name: str, cluster: ClusterProcess) -> str:
-    return await output(await start([sys.executable, EXAMPLES / name, *cluster.addresses]))
+async def run(name: str, *addresses: str) -> str:
+    return await output(await start([sys.executable, EXAMPLES / name, *addresses]))
 
 
-async def test_the_examples_print_the_expected_output(clusters: Clusters) -> None:
-    cluster = await clusters.start(1)
-    assert await run("append.py", cluster) == (
-        "2 of 3 guests have got their seat\nreserved are A1, A2; the show is at version 2\n"
-    )
-    assert await run("account.py", cluster) == (
+SEATS = "2 of 3 guests have got their seat\nreserved are A1, A2; the show is at version 2\n"
+
+
+async def test_the_examples_print_the_expected_output(tmp_path: Path) -> None:
+    directory = f"rocksdb://{tmp_path}/events"
+    assert await run("append.py") == SEATS
+    assert await run("account.py", directory) == (
         "60 withdrawn\nrefused: 60 are more than the 40 that are left\nbalance 40, version 2\n"
     )
-    assert await run("typed.py", cluster) == (
+    assert await run("typed.py", directory) == (
         "Lent(reader='Ada', days=14)\n1 of 2 got it\nAda has it, lent 12 times, in 23 events\n"
     )
-    assert await run("follow.py", cluster) == (
+    assert await run("follow.py", directory) == (
         "1 {'celsius': 21}\n2 {'celsius': 22}\n3 {'celsius': 23}\n"
         "stopped, and goes on from there:\n4 {'celsius': 24}\n5 {'celsius': 25}\n"
     )
-    assert await run("projection.py", cluster) == "0.50\n1.50\n2.50\n3.50\n4.50\n"
-    said = await run("outbox.py", cluster)
+    assert await run("projection.py", directory) == "0.50\n1.50\n2.50\n3.50\n4.50\n"
+    said = await run("outbox.py", directory)
     assert said.endswith("12 parcels for 12 guests; 3 answers were lost\n"), said
-    assert await run("threads.py", cluster) == (
+    assert await run("threads.py", directory) == (
         "versions 1 to 100, 100 different ones\n100 notes in journal-\n"
     )
+
+
+async def test_the_examples_run_on_a_cluster(clusters: Clusters) -> None:
+    cluster = await clusters.start(1)
+    assert await run("append.py", *cluster.addresses) == SEATS
     address = cluster.url("n1").removeprefix("http://")
     said = await output(await start(["sh", EXAMPLES / "curl.sh", address]))
     assert re.findall(r"^\d{3}$", said, re.MULTILINE) == ["201", "200", "409"], said

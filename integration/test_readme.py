@@ -62,6 +62,13 @@ async def test_the_quick_start(clusters: Clusters, tmp_path: Path) -> None:
         assert [said] == fenced(TEXT, "text")
 
 
+async def test_the_program_runs_on_a_directory(tmp_path: Path) -> None:
+    assert '| `"rocksdb:///var/lib/shop"` |' in TEXT
+    program = replaced(block("python", "Client("), {"(NODES,": f'("rocksdb://{tmp_path}/shop",'})
+    (tmp_path / "shop.py").write_text(program)
+    assert [await shell(f"{sys.executable} shop.py", tmp_path)] == fenced(TEXT, "text")
+
+
 async def projected(command: str, directory: Path, count: int) -> list[str]:
     """The lines of the tutorial's projection, which gets Ctrl-C once it has printed `count` of them."""
     program, *arguments = command.split()

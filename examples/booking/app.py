@@ -1,6 +1,6 @@
 """The HTTP API of the booking service. It has no authentication, so it listens on loopback only.
 
-python app.py [NODE...]    # then open http://127.0.0.1:8000/docs
+python app.py [ADDRESS...]    # then open http://127.0.0.1:8000/docs
 """
 
 import asyncio
@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Any
+from urllib.parse import quote
 
 import read_model
 import uvicorn
@@ -112,7 +113,8 @@ def stop_process(projecting: asyncio.Task[None]) -> None:
 
 
 if __name__ == "__main__":
-    nodes = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
+    file = Path(os.environ.get("DATABASE_FILE", "booking.db")).absolute()
+    addresses = sys.argv[1:] or ["rocksdb://" + quote(str(file.with_suffix(".events")))]
     secret = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
-    app = create_app(Client(nodes, secret=secret), Path(os.environ.get("DATABASE_FILE", "booking.db")))
+    app = create_app(Client(addresses, secret=secret), file)
     uvicorn.run(app, port=int(os.environ.get("PORT", "8000")))

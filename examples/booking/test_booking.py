@@ -1,4 +1,4 @@
-"""The booking service through its HTTP API, on the node of the pytest plugin."""
+"""The booking service through its HTTP API, on the store of the pytest plugin."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -10,12 +10,12 @@ from app import create_app
 
 
 @pytest.fixture
-async def start(allsource_node, tmp_path):
+async def start(allsource_store, tmp_path):
     """Starts one instance of the service. All instances share the store and the read model."""
     async with AsyncExitStack() as stack:
 
         async def start(payment_timeout=timedelta(hours=1)):
-            app = create_app(allsource_node.client(timeout_s=60), tmp_path / "booking.db", payment_timeout)
+            app = create_app(allsource_store.client(timeout_s=60), tmp_path / "booking.db", payment_timeout)
             await stack.enter_async_context(app.router.lifespan_context(app))
             http = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://booking")
             return await stack.enter_async_context(http)

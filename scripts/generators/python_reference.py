@@ -77,7 +77,7 @@ PAGES = {
     ),
     "repository": Page(
         "repository",
-        "Import these names from `allsource`. [Embedded use](../../guides/embedded.md) is the guide, and "
+        "Import these names from `allsource`. [Repositories](../../guides/embedded.md) is the guide, and "
         "lists the [addresses](../../guides/embedded.md#addresses).",
         """open_repository EventStreamRepository BlockingRepository ClusterRepository EventStream
         ScavengeResult""",

@@ -6,7 +6,6 @@ import sqlite3
 from contextlib import asynccontextmanager, closing
 from datetime import UTC, datetime, timedelta
 
-import asyncpg
 import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -18,7 +17,6 @@ from allsource.client import (
     HandlerFailed,
     InvalidRequest,
     NewEvent,
-    PostgresTable,
     SqlAlchemyTable,
     SqliteTable,
     WaitTimeout,
@@ -473,24 +471,22 @@ async def test_a_handler_of_notices_gets_a_session(shop, tmp_path):
     assert sessions == [(ADA, sqlalchemy.ext.asyncio.AsyncSession, 1)] * 2
 
 
-@pytest.mark.postgres
 @on_a_node
-async def test_the_handler_of_the_guide_removes_an_erased_customer(shop, server):
+async def test_the_handler_of_the_guide_removes_an_erased_customer(shop):
     (module,) = [each for each in fenced(page("guides/read-models"), "python") if "on_erased" in each]
     exec(replaced(module, {'"emails", table': '"g", table'}), names := {})
-    async with asyncpg.create_pool(server.dsn, min_size=1, max_size=2) as pool:
-        await pool.execute("DROP TABLE IF EXISTS allsource_marks")
-        await pool.execute("CREATE TABLE emails (stream text, version int, email text)")
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE emails (stream text, version int, email text)")
         for stream in (ADA, BOB, BOB):
             await shop.client.append(
                 stream, NewEvent.json("Registered", {"email": f"{stream}@example.com"})
             )
-        async with shop.running(names["emails"](shop.client, await PostgresTable(pool).open())):
+        async with shop.running(names["emails"](shop.client, SqliteTable(database))):
             await shop.parked()
             await shop.client.erase(ADA)
             await shop.client.erase(BOB, [1])
             assert await shop.parked() == []
-        assert [*map(tuple, await pool.fetch("SELECT stream, version FROM emails"))] == [(BOB, 2)]
+        assert database.execute("SELECT stream, version FROM emails").fetchall() == [(BOB, 2)]
 
 
 @pytest.mark.parametrize("kind", EVERY_KIND)
