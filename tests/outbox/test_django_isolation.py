@@ -56,6 +56,16 @@ class Working(TransactionTestCase):
                 for version, client in enumerate(clients):
                     client.append("customer-1", NewEvent.json("Test"), version)
 """
+IN_MEMORY = """
+from allsource.testing.store import MemoryStore
+
+class InMemory(TransactionTestCase):
+    def test_append(self):
+        for version, client in enumerate(clients):
+            client.append("customer-1", NewEvent.json("Test"), version)
+        with MemoryStore(partitions=1) as store, working(store):
+            get_client().append("customer-1", NewEvent.json("Test"), "no_stream")
+"""
 SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "TEST": {"NAME": "test_shop.db"}}
 
 
@@ -122,6 +132,12 @@ def test_another_store_is_refused(node, tmp_path, runner, tests):
 
 def test_a_store_for_tests_is_used(node, tmp_path):
     run(tmp_path, "serial", ERASING, SQLITE, ADDRESSES=node.address, SECRET=node.secret, FOR_TESTS=True)
+
+
+def test_a_store_in_memory_is_used_and_a_directory_is_refused(tmp_path):
+    run(tmp_path, "serial", IN_MEMORY, SQLITE, ADDRESSES="memory://")
+    run(tmp_path, "serial", WITHOUT_DATABASE, SQLITE, ADDRESSES=f"rocksdb://{tmp_path}/real")
+    assert not (tmp_path / "real").exists()
 
 
 def test_the_clients_of_modules_follow_working(node, tmp_path):

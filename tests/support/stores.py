@@ -57,14 +57,7 @@ def few_partitions(monkeypatch):
     set_partition_count(monkeypatch, 4)
 
 
-@pytest.fixture(
-    params=[
-        "node",
-        pytest.param("database", marks=pytest.mark.postgres),
-        pytest.param("embedded", marks=pytest.mark.slow),  # it has a node's log, reads and coordinator
-    ]
-)
-def new_store(request, monkeypatch):
+def _new_store(request, monkeypatch):
     """Called like `MemoryNode`. A database always has 32 partitions, but many tests need their streams to
     share a few, so the constant is patched."""
     if request.param == "node":
@@ -78,3 +71,15 @@ def new_store(request, monkeypatch):
         return nullcontext(Database(address))
 
     return database
+
+
+def _stores(*, slow):
+    """The embedded store has a node's log, reads and coordinator, so CI runs a test on only one of them."""
+    marks = {"database": pytest.mark.postgres, slow: pytest.mark.slow}
+    params = [pytest.param(kind, marks=marks.get(kind, ())) for kind in ("node", "database", "embedded")]
+    return pytest.fixture(_new_store, params=params, name="new_store")
+
+
+new_store = _stores(slow="embedded")
+embedded_in_ci = _stores(slow="node")
+"""A module that imports it gets this `new_store`."""

@@ -21,6 +21,7 @@ from tests.client.consuming.members import caught_up, running, until_state
 from tests.support import nodes
 from tests.support.databases import InThread
 from tests.support.server_fixtures import node_or_database
+from tests.support.stores import embedded_in_ci  # noqa: F401
 from tests.waiting import DEADLINE_S, until
 
 STREAMS = list({partition_of(f"s-{number}", 2): f"s-{number}" for number in range(9)}.values())

@@ -8,6 +8,7 @@ from allsource.client import NewEvent
 from allsource.client.consuming import consumer
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.support.server_fixtures import node_or_database
+from tests.support.stores import embedded_in_ci  # noqa: F401
 from tests.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.parametrize("ordered", [False, True])
