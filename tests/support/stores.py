@@ -14,6 +14,10 @@ from allsource.testing.store import MemoryStore
 
 on_a_node = pytest.mark.parametrize("new_store", ["node"], indirect=True)
 """For a test that needs an earlier release, or a fault that only `MemoryNode` injects."""
+on_a_server = pytest.mark.parametrize(
+    "new_store", ["node", pytest.param("database", marks=pytest.mark.postgres)], indirect=True
+)
+"""For a test that needs several processes, or an outage."""
 
 
 def sample_on_a_database(item, argument, value):

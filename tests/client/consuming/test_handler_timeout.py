@@ -25,7 +25,7 @@ from allsource.cluster.consumer_groups import coordinator
 from allsource.common.groups.stuck import stuck_in
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.support.databases import InThread, projection
-from tests.support.stores import Database, on_a_node
+from tests.support.stores import Database, on_a_node, on_a_server
 from tests.waiting import DEADLINE_S, until
 
 TIMEOUT_S = 0.05
@@ -327,6 +327,7 @@ def hung(store):
 
 
 @pytest.mark.parametrize("probe", ["is late", "fails"])
+@on_a_server
 async def test_an_outage_of_the_store_counts_no_attempt(store, client, monkeypatch, caplog, probe):
     attempts, is_over = [], asyncio.Event()
 

@@ -30,6 +30,7 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.pages import TYPES_MAX
 from allsource.storage.model.stream_names.groups import mark_of_group, parked_stream
 from allsource.testing.node import MemoryNode
+from tests.support.stores import on_a_server
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -114,6 +115,7 @@ if child:
 
 
 @pytest.mark.parametrize("node", [32], indirect=True)  # as a database has in another process
+@on_a_server
 async def test_forked_processes_share_the_partitions(node: MemoryNode, client: Client) -> None:
     """The consumer is created before the fork."""
     command = (sys.executable, "-c", FORKS, node.address, node.secret)

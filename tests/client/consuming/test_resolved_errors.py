@@ -9,6 +9,7 @@ from allsource.client.consuming import consumer, retry_reports
 from allsource.cluster.consumer_groups import coordinator
 from allsource.database.store import Store
 from allsource.testing.node import MemoryNode
+from allsource.testing.store import MemoryStore
 from tests.client.consuming.members import running, until_state
 from tests.support.consumers import until_parked
 from tests.waiting import DEADLINE_S
@@ -47,6 +48,8 @@ class Mailer:
         if isinstance(self.node, MemoryNode):
             scavenger = self.node._node.parts.participation.member.tasks.scavenger
             await asyncio.to_thread(self.node._thread.wait, scavenger.request())
+        elif isinstance(self.node, MemoryStore):
+            await self.node._thread.wait_async(self.node._engine.scavenge())
         else:
             async with Store(self.node.address, maintains=False) as store:
                 await store.scavenge()
