@@ -159,6 +159,17 @@ async def test_a_server_gives_the_store_the_api_and_fires_its_timers(url, is_in_
         view = await ask("GET", "/v1/cluster")
         assert (view["refuses_writes"], view["stored_bytes"] > 0) == ("", not is_in_memory)
         await ask("GET", "/health/ready")
+        async with http.get("/ui/") as console:
+            assert (console.status, console.content_type) == (200, "text/html")
+
+
+async def test_a_read_only_server_refuses_appends(url):
+    async with serving(url, read_only=True) as server, aiohttp.ClientSession(server.base) as http:
+        async with http.post(
+            "/v1/streams/a/events", json={"events": [{"type": "T", "data": 1}]}
+        ) as refused:
+            assert (await refused.json())["error"] == "read_only"
+        assert not server.service._dispatcher.engine.maintains, "it would fire timers"
 
 
 @pytest.fixture
