@@ -61,6 +61,7 @@ def test_a_delay_counts_from_the_new_time(node, db):
     assert len(fired(db, "a")) == 1
 
 
+@pytest.mark.parametrize("node", ["node"], indirect=True)
 def test_advancing_by_nothing_waits_for_overdue_timers(node, db):
     set_timer(db, "a", node.now() - DAY)
     with node.away():
