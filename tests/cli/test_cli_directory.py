@@ -187,8 +187,8 @@ def test_a_killed_program_counts_each_event_once_and_continues_on_three_nodes(cl
         command = sys.executable, "-c", PROGRAM, address, secret, str(orders), dies
         return subprocess.run(command, timeout=DEADLINE_S, check=False).returncode
 
-    for dies in ("command 2", "Placed order-4", "Reminded order-5"):
-        assert program(url, 6, dies) == -SIGKILL
+    for orders, dies in ((3, "command 2"), (5, "Placed order-4"), (6, "Reminded order-5")):
+        assert program(url, orders, dies) == -SIGKILL
     assert program(url, 6) == 0
 
     settings = request.getfixturevalue("nodes").settings
