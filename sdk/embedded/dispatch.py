@@ -80,6 +80,8 @@ class EmbeddedDispatcher(ServiceDispatcher):
             self._loop.call_soon(self._finish, call, outcome)
 
     def _read_at_once(self, read: Any) -> Outcome | None:
+        if self.engine.move is not None:  # the service decides who may still read
+            return None
         try:
             result: Result | None = self.engine.read_at_once(read)
         except (NotFound, StreamDeleted) as error:
