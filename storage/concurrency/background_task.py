@@ -2,6 +2,7 @@
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable
 from contextvars import Context
 
 from allsource.storage.concurrency.event_loop import keep_running
@@ -38,12 +39,13 @@ class BackgroundTask(ABC):
         if self._task is not None and has_ended_elsewhere(self._task):
             self.start()
 
-    async def close(self) -> None:
-        """Stop the task."""
+    def close(self) -> Awaitable[None]:
+        """Cancel the task at once. The result waits for its end."""
         task, self._task, self._is_open = self._task, None, False
-        if task is not None and task.get_loop() is asyncio.get_running_loop():  # not so after a fork
-            task.cancel()
-            await asyncio.wait([task])
+        if task is None or task.get_loop() is not asyncio.get_running_loop():  # as after a fork
+            return _wait_for(None)
+        task.cancel()
+        return _wait_for(task)
 
     @abstractmethod
     def _enter_loop(self) -> None:
@@ -52,3 +54,8 @@ class BackgroundTask(ABC):
     @abstractmethod
     async def _repeat(self) -> None:
         """Do the work until it is cancelled."""
+
+
+async def _wait_for(task: asyncio.Task[None] | None) -> None:
+    if task is not None:
+        await asyncio.wait([task])

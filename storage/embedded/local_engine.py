@@ -487,10 +487,12 @@ class LocalEngine(ABC):
         return fired
 
     async def _stop_background_work(self) -> None:
+        # Cancel both before waiting for either, or the other could run and find the store closed.
+        firing, scavenging = self._firing.close(), self._scavenger.close()
         try:
-            await self._firing.close()
+            await firing
         finally:
-            await self._scavenger.close()
+            await scavenging
 
     @abstractmethod
     async def checkpoint(self, path: Path | str) -> None:

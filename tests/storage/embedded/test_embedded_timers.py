@@ -142,3 +142,10 @@ async def test_the_removal_of_a_stream_with_only_timers_has_the_current_time(ope
         ]
         assert times == sorted(times)
         assert times[-1] > first.timestamp_us
+
+
+async def test_scavenging_that_is_due_while_a_store_closes_logs_no_failure(monkeypatch, caplog):
+    monkeypatch.setattr(scheduler, "INTERVAL_S", 0)
+    async with open_repository("memory://") as events:
+        await events.append("a", [], timers=[timer("pending", NEVER)])  # it starts both background tasks
+    assert not caplog.records
