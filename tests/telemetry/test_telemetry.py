@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 
 from allsource import open_repository
-from allsource.client import InvalidRequest, NewEvent, NotFound, StreamAppend, WrongExpectedVersion
+from allsource.client import Client, InvalidRequest, NewEvent, NotFound, StreamAppend, WrongExpectedVersion
 from allsource.repository import BlockingRepository
 from allsource.telemetry import handling, instrument, trace_context
 from allsource.testing import allsource_node
@@ -70,8 +70,11 @@ async def test_deletions_and_scavenging_have_spans(traces: Traces) -> None:
     assert [span.attributes["messaging.destination.name"] for span in spans[2:5]] == ["log-1"] * 3
 
 
-async def test_a_client_makes_a_span_for_each_call(allsource_node: MemoryNode, traces: Traces) -> None:
-    async with allsource_node.client() as plain:
+@pytest.mark.parametrize("store", ["node", "memory"])
+async def test_a_client_makes_a_span_for_each_call(
+    store: str, allsource_node: MemoryNode, traces: Traces
+) -> None:
+    async with allsource_node.client() if store == "node" else Client("memory://") as plain:
         client = instrument(plain, tracer_provider=traces.provider)
         assert client is plain
         assert instrument(client, tracer_provider=traces.provider) is client  # not twice
