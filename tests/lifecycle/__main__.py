@@ -8,7 +8,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from multiprocessing import get_context
 
-from tests.lifecycle.run import LENGTH, parse, run
+from tests.lifecycle.run import LENGTH, STANDALONE, parse, run
 from tests.lifecycle.steps import STEPS
 
 
@@ -20,12 +20,12 @@ def main() -> int:
         "--length", type=int, default=LENGTH, help=f"steps for each seed (default: {LENGTH})"
     )
     parser.add_argument("--steps", type=parse, help="run these steps instead of the seed's")
-    parser.add_argument("--backend", choices=("rocksdb", "postgres", "database"), default="rocksdb")
+    parser.add_argument("--backend", choices=("rocksdb", "postgres", *STANDALONE), default="rocksdb")
     parser.add_argument("--processes", action="store_true", help="real processes with their own timers")
     parser.add_argument("--jobs", type=int, default=2, help="seeds at a time (default: 2)")
     options = parser.parse_args()
-    if options.processes and options.backend == "database":
-        parser.error("--processes needs nodes: only this process has the database's partitions and clock")
+    if options.processes and options.backend in STANDALONE:
+        parser.error("--processes needs nodes: only this process has the store's partitions and clock")
     command = f"scripts/lifecycle --backend {options.backend}" + " --processes" * options.processes
     seeds, began = range(options.seed, options.seed + options.seeds), time.monotonic()
     steps, seen, failed = Counter(dict.fromkeys(STEPS, 0)), Counter[str](), []

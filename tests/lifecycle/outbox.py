@@ -20,18 +20,18 @@ def url_of(world: World) -> str:
     return f"sqlite:///{world.directory}/shop.db"
 
 
-def commit(world: World, appends: list[tuple[str, NewEvent]], rolled_back: NewEvent) -> None:
+def commit(world: World, appends: list[tuple[str, NewEvent]], rolled_back: tuple[str, NewEvent]) -> None:
     with closing(sqlite3.connect(world.directory / "shop.db")) as database:
         outbox = Outbox()
         outbox.create(database)
-        outbox.append(database, appends[0][0], rolled_back)
+        outbox.append(database, *rolled_back)
         database.rollback()
         for stream, event in appends:
             outbox.append(database, stream, event, labels=labels_for(event.id))
         database.commit()
 
 
-async def relay(world: World, *, is_killed: bool) -> dict[str, AppendResult]:
+async def relay(world: World, *, is_killed: bool, is_replaced: bool = True) -> dict[str, AppendResult]:
     """Run a relay until it has nothing to send, and return the result of each stream's append."""
     results: dict[str, AppendResult] = {}
     send = term.send_append
@@ -45,7 +45,8 @@ async def relay(world: World, *, is_killed: bool) -> dict[str, AppendResult]:
         if is_killed:
             with patch.object(OutboxTable, "delete", side_effect=Killed), suppress(Killed):
                 await _run_once(world)
-        await _run_once(world)
+        if is_replaced:
+            await _run_once(world)
     return results
 
 
@@ -64,7 +65,12 @@ def release(world: World) -> None:
         database.execute("DELETE FROM allsource_outbox_relay")
 
 
-def require_empty(world: World) -> None:
+def rows(world: World) -> list[str]:
+    """The stream of each row."""
     with closing(sqlite3.connect(world.directory / "shop.db")) as database:
-        left = database.execute("SELECT stream FROM allsource_outbox").fetchall()
+        return [stream for (stream,) in database.execute("SELECT stream FROM allsource_outbox")]
+
+
+def require_empty(world: World) -> None:
+    left = rows(world)
     require(not left, f"the outbox still has rows of {left}")

@@ -15,8 +15,6 @@ from random import Random
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import pytest
-
 from allsource.storage.concurrency.event_loop import new_event_loop
 from tests.lifecycle import (  # noqa: F401 (they add to `STEPS`)
     namespace_steps,
@@ -27,12 +25,14 @@ from tests.lifecycle import (  # noqa: F401 (they add to `STEPS`)
     snapshot_steps,
     undo_steps,
 )
-from tests.lifecycle.database import Database, adjust_databases
 from tests.lifecycle.machines import Clocks, InProcess, Processes
+from tests.lifecycle.standalone import new_standalone
 from tests.lifecycle.steps import STEPS, NotApplicable
 from tests.lifecycle.world import Violation, World
 from tests.storage.postgres_server import PostgresServer
 
+STANDALONE = ("database", "directory")
+"""The backends that begin without nodes."""
 LENGTH = 40
 OPENING = ("append_everywhere", "start_member", "start_member")
 PATIENCE = 400
@@ -58,7 +58,7 @@ def parse(text: str) -> list[Call]:
 def draw(seed: int, backend: str = "rocksdb") -> Iterator[Call]:
     """Endless steps. Each seed favours some steps and values, so that they meet each other more often."""
     random = Random(seed)
-    names = [name for name in STEPS if name != "move" or backend == "database"]
+    names = [name for name in STEPS if name not in ("move", "reopen") or backend in STANDALONE]
     weights = [STEPS[name].weight * random.choice((0.3, 1, 1, 3)) for name in names]
     favoured: dict[Any, float] = {}
     for name in chain(OPENING, iter(lambda: random.choices(names, weights)[0], None)):
@@ -101,7 +101,7 @@ def run(
 
     async def take_steps(world: World) -> None:
         try:
-            await world.enter(world.clusters[0] if backend == "database" else world.new_cluster())
+            await world.enter(world.clusters[0] if backend in STANDALONE else world.new_cluster())
             for call in draw(seed, backend) if calls is None else calls:
                 if calls is None and len(done) == length:
                     break
@@ -130,10 +130,8 @@ def run(
         machines = (Processes if processes else InProcess)(Clocks(directory / "clocks"), stack)
         postgres = stack.enter_context(PostgresServer()) if backend == "postgres" else None
         world = World(machines, directory, postgres, seed, patience)
-        if backend == "database":
-            adjust_databases(stack.enter_context(pytest.MonkeyPatch.context()), machines.clocks)
-            server = stack.enter_context(PostgresServer())
-            world.clusters.append(Database(machines, directory / "database", server))
+        if backend in STANDALONE:
+            world.clusters.append(new_standalone(backend, machines, directory / backend, stack))
         for group in world.groups.values():
             stack.callback(group.database.close)
         try:

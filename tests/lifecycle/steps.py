@@ -171,11 +171,17 @@ async def append_batch(world: World) -> None:
         next(reversed(model.events.values())).is_effect = False  # this writer has read nothing
 
 
+def commit_rows(world: World, streams: Sequence[str]) -> list[tuple[str, NewEvent]]:
+    """Put an event for each stream into the outbox."""
+    appends = [(stream, new_event(world, TYPES[0], world.random.randbytes(16))) for stream in streams]
+    outbox.commit(world, appends, (STREAMS[0], new_event(world, TYPES[0], world.random.randbytes(16))))
+    return appends
+
+
 @step(3, is_killed=YES_NO)
 async def relay_outbox(world: World, is_killed: bool) -> None:
     """Append to every stream through the outbox. A relay may be killed, and another then takes over."""
-    appends = [(stream, new_event(world, TYPES[0], world.random.randbytes(16))) for stream in STREAMS]
-    outbox.commit(world, appends, rolled_back=new_event(world, TYPES[0], world.random.randbytes(16)))
+    appends = commit_rows(world, STREAMS)
     results, url = await outbox.relay(world, is_killed=is_killed), outbox.url_of(world)
     listed = await world.run("outbox", "list", url, "--json", connects=False)
     held = {row["stream"]: row for row in map(json.loads, listed.stdout.splitlines())}
@@ -529,6 +535,7 @@ async def scavenge(world: World) -> None:
 
 @step(1)
 async def checkpoint(world: World) -> None:
+    needs_nodes(world)
     only_if(world.cluster.is_complete and not world.cluster.postgres)
     await world.run("checkpoint", f"step-{world.step}")
 

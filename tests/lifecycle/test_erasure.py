@@ -17,10 +17,9 @@ from allsource.outbox import Outbox, Relay
 from allsource.typed import Aggregate, EventTypes, Typed
 from tests.client.consuming.members import running
 from tests.lifecycle.cluster import TIMEOUT_S, files_in
-from tests.lifecycle.database import Database, adjust_databases
 from tests.lifecycle.machines import Clocks, InProcess
+from tests.lifecycle.standalone import new_standalone
 from tests.lifecycle.world import World
-from tests.storage.postgres_server import PostgresServer
 
 pytestmark = pytest.mark.long
 
@@ -126,15 +125,12 @@ async def take_steps(world, application, receipt):
 
 
 @pytest.fixture(params=["rocksdb", pytest.param("database", marks=pytest.mark.postgres)])
-async def world(request, tmp_path, monkeypatch):
+async def world(request, tmp_path):
     with ExitStack() as stack:
         machines = InProcess(Clocks(tmp_path / "clocks"), stack)
         world = World(machines, tmp_path, None, seed=0, patience=1)
         if request.param == "database":
-            adjust_databases(monkeypatch, machines.clocks)
-            world.clusters.append(
-                Database(machines, tmp_path / "store", stack.enter_context(PostgresServer()))
-            )
+            world.clusters.append(new_standalone("database", machines, tmp_path / "store", stack))
         for group in world.groups.values():
             stack.callback(group.database.close)
         try:

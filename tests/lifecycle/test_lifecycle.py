@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.lifecycle.run import parse, run
+from tests.lifecycle.run import STANDALONE, parse, run
 from tests.lifecycle.steps import STEPS
 
 pytestmark = pytest.mark.long
@@ -44,7 +44,7 @@ EVERY_STEP = parse("""
 
 @pytest.mark.completeness
 def test_every_step_of_a_cluster_is_listed() -> None:
-    assert STEPS.keys() - {call.name for call in EVERY_STEP} <= {"move", "restore_dump"}
+    assert STEPS.keys() - {call.name for call in EVERY_STEP} <= {"move", "reopen", "restore_dump"}
 
 
 @pytest.mark.timeout(1800)  # each step has a deadline of its own
@@ -52,7 +52,7 @@ def test_every_step_of_a_cluster_is_listed() -> None:
 def test_a_run_of_every_step_holds(backend: str) -> None:
     outcome = run(0, EVERY_STEP, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
-    left_out = STEPS.keys() - {"restore_dump"} - {call.name for call in outcome.calls}
+    left_out = STEPS.keys() - {"reopen", "restore_dump"} - {call.name for call in outcome.calls}
     assert left_out == ({"move", "checkpoint", "relieve_machine"} if backend == "postgres" else {"move"})
     assert outcome.seen["event erased while a node was lost"]
     assert outcome.seen["event erased while a disk was empty"]
@@ -72,7 +72,8 @@ def test_a_seed_holds(backend: str, seed: int) -> None:
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
 
 
-def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
+@pytest.mark.parametrize("backend", STANDALONE)
+def test_a_run_begins_on_a_database_and_moves_to_a_cluster(backend: str) -> None:
     steps = parse("""
         append_everywhere(); start_member('ledger', 'orders'); start_member('model', 'all');
         start_member('mailer', 'all'); start_member('search', 'logs'); set_timer('order-2', 0.5);
@@ -81,18 +82,19 @@ def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
         break_handler('ledger', 'order-eu-1'); append('order-eu-1', 2); erase('order-eu-1', 3);
         stop_member('ledger', False); append('order-eu-2', 3); set_policy('order-eu-', 'count', False);
         run_schedule(); delete('log-2', False); erase_by_label(0, False); load_states('log-1', 2); export();
-        scavenge(); move(); append_everywhere(); remove_policy(0); command('order-1', 'first');
-        command('order-2', 'second'); relay_outbox(False);
+        reopen(); scavenge(); move(True); append_everywhere(); remove_policy(0);
+        command('order-1', 'first'); command('order-2', 'second'); relay_outbox(False);
         run_schedule(); subscribe('orders'); measure_namespaces()
     """)
-    outcome = run(0, steps, backend="database")
-    assert not outcome.failure, outcome.report("scripts/lifecycle --backend database")
+    outcome = run(0, steps, backend=backend)
+    assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
     assert outcome.calls == steps
+    assert outcome.seen["stored row left in the outbox"] == 5
     assert outcome.seen["timer fired"] == 2
     assert outcome.seen["command repeated"] == outcome.seen["command without effect repeated"] == 2
     assert outcome.seen["record of an erasure moved"]
     assert outcome.seen["parked event replayed"] == 4
-    assert outcome.seen["event expired"] == 8
+    assert outcome.seen["event expired"] == 9
     assert outcome.seen["stored error of a removed event"]
     assert outcome.seen["cursor of another history"]
     assert not outcome.seen["table rebuilt"]

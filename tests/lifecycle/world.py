@@ -69,7 +69,7 @@ class World:
         """For ids and data."""
         self.step = 0
         self.moved_at = 0
-        """The step that has moved the store from a database, if any."""
+        """The step that has moved the store to a cluster, if any."""
         self.model = Model()
         self.groups = {name: Group(name, lambda: self.cluster.urls()) for name in GROUPS}
         self.subscribers = {name: Subscriber() for name in SUBSCRIBERS}
