@@ -50,13 +50,12 @@ def site_of(directory: DataDirectory) -> Site:
 def keep_traces(directory: DataDirectory, mark: SyncedMark) -> None:
     """Record the traces of an overwrite that opening the database would wipe out. Raises `OSError`."""
     status = directory.synced.stat()
-    was_touched = status.st_ctime_ns != status.st_mtime_ns  # a write sets both
-    if was_touched:
+    if status.st_ctime_ns != status.st_mtime_ns:  # a write sets both
         with suppress(OSError):
             os.utime(directory.database / "LOCK")
     sequence = _started(directory).partition(b" ")[2]
     is_behind = sequence.isdigit() and mark.sequence < int(sequence)
-    if is_behind or (was_touched and _has_later_start(directory.database)):
+    if is_behind or _has_later_start(directory.database):
         declare_restored(directory)
 
 

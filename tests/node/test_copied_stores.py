@@ -5,6 +5,7 @@ import shutil
 import subprocess
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 
@@ -157,7 +158,7 @@ def forget_starts(directory):
 
 
 @alone
-@pytest.mark.parametrize("taken", ["in the last run", "by 0.13", "by 0.13, which ran again"])
+@pytest.mark.parametrize("taken", ["in the last run", "by 0.13", "by 0.13, which ran again", "and cp -r"])
 async def test_a_copy_without_a_marker_of_its_own_suspends(opened, tmp_path, monkeypatch, taken):
     data, saved = tmp_path / "data", tmp_path / "saved"
     async with opened() as store:
@@ -174,7 +175,11 @@ async def test_a_copy_without_a_marker_of_its_own_suspends(opened, tmp_path, mon
         monkeypatch.setattr("allsource.storage.files.site._has_later_start", lambda _: False)
     elif taken != "in the last run":
         forget_starts(data)
-    overwrite(saved, data)
+    if taken == "and cp -r":  # which sets no times
+        for file in filter(Path.is_file, saved.rglob("*")):
+            shutil.copyfile(file, data / file.relative_to(saved))
+    else:
+        overwrite(saved, data)
     async with opened() as store:
         await store.append("order-2", [], timers=timeout(1))
         await until(store.is_retention_suspended)
