@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from functools import partial
 
+from allsource.client.consuming.consumer import has_start
 from allsource.common.blocking.forwarding import Blocking, blocking, in_loop
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.concurrency.threads import in_own_thread
@@ -21,6 +22,7 @@ from allsource.worker.process import EXIT_S, STOP_TIMEOUT_S
 from allsource.worker.relays import relay_beside
 from allsource.worker.targets import Job, load, start
 
+_POLL_S = 0.005
 _log = logging.getLogger("allsource.worker")
 
 
@@ -40,7 +42,7 @@ def running(
             workers.wait()  # or do the program's own work
 
     `targets` and `relay` are as in `run_worker`, but a single target needs no list. A `Client` that is not
-    open yet is opened, and closed at the end.
+    open yet is opened, and closed at the end. A group with `start="end"` gets all events of the block.
 
     The end of the block lets each job finish its work in progress. What is left after `stop_timeout_s` is
     cancelled, and repeated at the next start. A plain `with` in the main thread also ends at SIGTERM,
@@ -74,6 +76,12 @@ class Workers:
         """Wait until a job ends, and raise its error if it has failed."""
         await self._has_ended.wait()
         self._raise_failure()
+
+    async def _started(self) -> None:
+        """A new group with `start="end"` would miss the events that the application appends earlier."""
+        consumers = [job.consumer for job in self._jobs if job.consumer is not None]
+        while not (all(map(has_start, consumers)) or self._has_ended.is_set()):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)  # they may be in other threads
 
     def _note_failure(self, summary: str, error: BaseException, job: Job) -> None:
         _log.error("%s: %s", summary, job.name, exc_info=error)
@@ -131,6 +139,7 @@ async def _running(targets: object, *, relay: str | None, timeout_s: float) -> A
             jobs.append(relay_beside(jobs, relay))
         workers = Workers(jobs)
         try:
+            await workers._started()
             yield workers
         finally:
             await workers._stop(timeout_s)

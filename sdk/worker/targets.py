@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from allsource.client import BlockingClient, Client, Consumer, Schedule
 from allsource.client.blocking import BlockingConsumer, BlockingSchedule
+from allsource.client.read_models.tables import rows_of
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest
@@ -90,6 +91,8 @@ async def start(
             raise InvalidRequest(f"the targets name {name} twice")
     for job in jobs.values():
         check(job)
+        if job.consumer is not None and (rows := rows_of(job.consumer._options.table)):
+            rows.driver.check_thread()
         await _open_client(job, stack, disconnects=disconnects)
     return list(jobs.values())
 

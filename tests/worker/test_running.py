@@ -2,13 +2,15 @@
 
 import asyncio
 import signal
+import sqlite3
 import subprocess
 import sys
 import threading
+from contextlib import closing
 
 import pytest
 
-from allsource import BlockingClient, Client, HandlerFailed, InvalidRequest, NewEvent
+from allsource import BlockingClient, Client, HandlerFailed, InvalidRequest, NewEvent, SqliteTable
 from allsource.client import Backoff
 from allsource.testing.store import MemoryStore
 from allsource.worker import running
@@ -134,4 +136,27 @@ def test_sigterm_ends_a_plain_block_gracefully():
 async def test_a_wrong_target_is_refused(target):
     with pytest.raises(InvalidRequest):
         async with running(target):
+            pass
+
+
+async def test_a_group_that_starts_at_the_end_gets_the_first_event_of_the_block(store):
+    client, handled = store.client(), asyncio.Queue()
+
+    @client.consumer("g", start="end")
+    async def handle(event, context):
+        handled.put_nowait(event.version)
+
+    async with asyncio.timeout(WAIT_S), running(handle):
+        await client.append("s", NewEvent.json("T"))
+        assert await handled.get() == 1
+
+
+def test_a_connection_that_is_bound_to_the_callers_thread_is_refused_at_once(store):
+    with closing(sqlite3.connect(":memory:")) as database:
+
+        @store.client().read_model("g", table=SqliteTable(database))
+        async def handle(event, connection):
+            pass
+
+        with pytest.raises(InvalidRequest, match="check_same_thread"), running(handle):
             pass

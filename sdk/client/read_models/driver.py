@@ -86,6 +86,10 @@ class Driver(ABC):
         """Wrap a call that can have a transaction in the event loop. With `writes`, it begins with one."""
         return call
 
+    def check_thread(self) -> None:
+        """Raise `InvalidRequest` if the connection works only in another thread than the calling one."""
+        return
+
     def share_between_threads(self) -> AbstractContextManager[object]:
         """Prepare for handlers in threads. Returns the lock that each handler must hold."""
         return nullcontext()

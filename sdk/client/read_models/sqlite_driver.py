@@ -33,6 +33,18 @@ class SqliteDriver(Driver):
             connection.execute(create)
             self._turns = Turns(connection)
 
+    def check_thread(self) -> None:
+        import sqlite3
+
+        try:
+            self._connection.cursor().close()
+        except sqlite3.ProgrammingError as error:
+            if "thread" in str(error):
+                raise InvalidRequest(
+                    "this consumer runs in another thread than the one that has opened its table's"
+                    " connection: open that with check_same_thread=False"
+                ) from error
+
     def share_between_threads(self) -> AbstractContextManager[object]:
         """Run the statements in a thread from now on."""
         errors: list[Exception] = []
