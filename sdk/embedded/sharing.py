@@ -68,7 +68,7 @@ class SharedStore:
             if isinstance(address, str)
             else DirectoryEngine(**address._asdict(), **options)
         )
-        self.engine.maintains, self.engine.owns_loop = False, True
+        self.engine.maintains = False
         self.has_ended = False
         """Whether the last client has left. A later one needs a new store."""
         self._is_open = False

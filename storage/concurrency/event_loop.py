@@ -42,11 +42,6 @@ def has_other_work(loop: asyncio.AbstractEventLoop) -> bool:
         return True
 
 
-def has_ready_work(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether the running loop may have a callback or a task that can run now."""
-    return bool(vars(loop).get("_ready", True))
-
-
 async def keep_running(work: Callable[[], Awaitable[object]], name: str) -> None:
     """Run `work()` until it returns or is cancelled. After an exception, report it to the loop's exception
     handler, which logs it, and run `work()` again. `name` says what the work is, for the log."""

@@ -13,7 +13,7 @@ import asyncio
 from contextlib import suppress
 from time import monotonic_ns
 
-from allsource.storage.concurrency.event_loop import has_other_work, has_ready_work
+from allsource.storage.concurrency.event_loop import has_other_work
 from allsource.storage.files.sync_thread import SyncThread
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown
@@ -26,9 +26,7 @@ QUICK_US = 5_000
 class GroupSync:
     """Batches sync requests. It is bound to the event loop that creates it, and must be closed."""
 
-    def __init__(self, storage: Storage, *, owns_loop: bool = False) -> None:
-        """If it `owns_loop`, the loop's timers and waiting tasks are the store's, and can bear a sync."""
-        self._has_other_work = has_ready_work if owns_loop else has_other_work
+    def __init__(self, storage: Storage) -> None:
         self._loop = asyncio.get_running_loop()
         self._storage = storage
         self.is_instant = storage.sync_is_short
@@ -57,7 +55,7 @@ class GroupSync:
         """Whether the calling task can sync on the loop without holding anything up."""
         if self._lone_syncs < LONE_SYNCS_MIN:
             return False
-        if self._waiting or self._has_other_work(self._loop):
+        if self._waiting or has_other_work(self._loop):
             self._lone_syncs = 0  # this also makes the test rare on a loop with thousands of tasks
         return self._lone_syncs > 0
 

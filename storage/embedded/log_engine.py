@@ -174,8 +174,6 @@ class LogEngine(LocalEngine):
     packed_max: int | None = CHUNK_EVENTS_MAX
     maintains = True
     """Whether its background work starts when it opens."""
-    owns_loop = False
-    """Whether its event loop runs no code of the application."""
     description = "the store in memory"
     after_failed_scavenge = "solve that, and run `allsource scavenge`"
     _scavenging: LogScavenging
@@ -226,7 +224,7 @@ class LogEngine(LocalEngine):
             storage = opening.result()
             policies = storage.head(partition_of(POLICY_STREAM, storage.partition_count), POLICY_STREAM)
             self.move = stored_move(storage)
-            self._sync = GroupSync(storage, owns_loop=self.owns_loop)
+            self._sync = GroupSync(storage)
         except BaseException:
             self._is_entered = False
             opening.add_done_callback(_close_again)  # if cancelled, the thread keeps running

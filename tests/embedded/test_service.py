@@ -1,20 +1,21 @@
 """What a client needs from the embedded store beyond a repository's calls."""
 
 import asyncio
+import threading
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
 
-from allsource import Client, InvalidRequest, NewEvent, RetentionPolicy, Timer
+from allsource import Client, InvalidRequest, NewEvent, OutcomeUnknown, RetentionPolicy, Timer
 from allsource.client.arguments import DescribeTimers
 from allsource.client.client import without_maintenance
 from allsource.client.paging import abandon
 from allsource.cluster.protocol.requests import ClusterView, ReadPartition, ReadStream
-from allsource.storage.embedded import log_engine
+from allsource.storage.embedded import group_sync, log_engine
 from allsource.storage.embedded.log_engine import LogEngine
 from allsource.storage.model.deletion.deletions import Deletion
-from allsource.storage.model.errors import HistoryChanged
+from allsource.storage.model.errors import HistoryChanged, Overloaded
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.queries import MarksIn
 from allsource.storage.rocksdb.storage import RocksStorage
@@ -147,3 +148,21 @@ async def test_inherited_policies_are_stored_again(client, monkeypatch):
     monkeypatch.setattr(LogEngine, "has_inherited_policies", lambda _: True)
     await client.set_retention(policies)
     assert (await client._policies(None)).version == 2
+
+
+async def test_a_hanging_disk_ends_a_lone_writers_append_at_its_timeout(tmp_path, monkeypatch):
+    monkeypatch.setattr(group_sync, "LONE_SYNCS_MIN", 1)
+    monkeypatch.setattr(group_sync, "QUICK_US", 10**9)
+    sync, hangs, may_end = RocksStorage.sync, [], threading.Event()
+    monkeypatch.setattr(
+        RocksStorage, "sync", lambda self: (hangs and may_end.wait(DEADLINE_S), sync(self))[1]
+    )
+    async with Client(f"rocksdb://{tmp_path}/store", timeout_s=DEADLINE_S) as client:
+        for _ in range(5):
+            await client.append("s", NewEvent.json("T"))
+        hangs.append(True)
+        try:
+            with pytest.raises((OutcomeUnknown, Overloaded)):
+                await client.append("s", NewEvent.json("T"), timeout_s=0.2)
+        finally:
+            may_end.set()
