@@ -10,8 +10,10 @@ from allsource.cli.backup.stores import S3
 from allsource.cli.directory import open_directory
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, say, to_type
+from allsource.embedded.service import store_identity
 from allsource.storage.engine import read_policies
 from allsource.storage.files.checkpoint import read_checkpoint
+from allsource.storage.files.format import STANDALONE, read_format
 from allsource.storage.local_stores import DirectoryEngine, directory_address
 
 
@@ -30,6 +32,21 @@ def back_up_directory(url: str, destination: str) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     run_loop(take())
     return path
+
+
+def is_directory_backup(destination: str) -> bool:
+    """Whether `back_up_directory` has written it."""
+    path = Path(destination)
+    format = read_format(path) if path.is_dir() else None
+    return format is not None and format.checkpoint is not None and format.cluster_id == STANDALONE
+
+
+async def confirmed_in(backup: Path) -> tuple[str, int]:
+    """The id of a backup's store, and how many deletions a complete scavenge had covered by then."""
+    format = read_format(backup)
+    assert format is not None
+    async with DirectoryEngine(backup) as engine:  # a checkpoint opens only for reading
+        return store_identity(format.replica_id), await engine.confirmed_deletions()
 
 
 def report_backup(path: Path, *, as_json: bool) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from allsource.cli.backup.archive import Archive, Pruning
+from allsource.cli.backup.of_directory import confirmed_in, is_directory_backup
 from allsource.cli.backup.stores import S3
 from allsource.cli.output import to_type
 from allsource.cli.transfer.exporter.erasing import ExportedErasures
@@ -23,7 +24,9 @@ class NamedCopies:
     name would otherwise count as clear."""
 
     def __init__(self, backups: Sequence[str], exports: Sequence[Path]) -> None:
-        self._archives = [Archive(destination) for destination in backups]
+        self._backups = backups
+        self._checkpoints = [Path(each) for each in backups if is_directory_backup(each)]
+        self._archives = [Archive(each) for each in backups if not is_directory_backup(each)]
         self._exports = [ExportedErasures(path) for path in exports]
         for archive in self._archives:
             if not (archive.history() or archive.lost() or archive.retained().versions):
@@ -33,16 +36,33 @@ class NamedCopies:
 
     def options(self) -> list[str]:
         """The options that name these copies."""
-        backups = [word for each in self._archives for word in ("--backup", each.destination)]
+        backups = [word for each in self._backups for word in ("--backup", each)]
         return backups + [word for each in self._exports for word in ("--export", str(each.path))]
 
     async def added_to(self, receipt: ErasureReceipt, client: Client) -> ErasureReceipt:
         """The receipt with a copy for each name."""
-        until_us, view = ReceiptId.parse(receipt.receipt_id).until_us, await client.cluster()
+        (deletions, until_us, _), view = ReceiptId.parse(receipt.receipt_id), await client.cluster()
         store = view["cluster_id"], view["founding_id"]
         copies = [await asyncio.to_thread(_in_backups, each, store, until_us) for each in self._archives]
+        copies += [await _in_checkpoint(each, view["founding_id"], deletions) for each in self._checkpoints]
         copies += [await _in_export(each, client, until_us) for each in self._exports]
         return receipt._replace(copies=(*receipt.copies, *copies))
+
+
+async def _in_checkpoint(path: Path, store: str, deletions: int) -> DataCopy:
+    """A directory's backup is clear if a complete scavenge had covered the deletions when it was taken."""
+    name = str(path)
+    try:
+        identity, confirmed = await confirmed_in(path)
+    except AllsourceError as error:
+        return DataCopy(_BACKUP, name, str(error), "delete it")
+    if identity != store:
+        problem = "it is a backup of another store, which this erasure has not reached"
+        return DataCopy(_BACKUP, name, problem, "delete it")
+    if confirmed < deletions:
+        step = "once the store is clear, take a new backup, and delete this one"
+        return DataCopy(_BACKUP, name, "it was taken before the data was removed", step)
+    return DataCopy(_BACKUP, name)
 
 
 def _in_backups(archive: Archive, store: tuple[str, str], until_us: int) -> DataCopy:

@@ -28,9 +28,14 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AllsourceError
 
 
+def store_identity(store_id: str) -> str:
+    """The cluster id and founding id of a store."""
+    return f"embedded-{store_id}"
+
+
 def identity_of(engine: LogEngine) -> dict[str, Any]:
     """What `Client.cluster` returns."""
-    return view_of(f"embedded-{engine.store_id}", engine.partition_count, engine.description)
+    return view_of(store_identity(engine.store_id), engine.partition_count, engine.description)
 
 
 async def late_ms(engine: LogEngine) -> int:

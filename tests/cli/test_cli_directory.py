@@ -142,6 +142,22 @@ def test_an_export_and_a_backup_bring_the_store_back(cli, url, tmp_path):
     assert "checkpoint" in cli(f"status --check --node rocksdb://{tmp_path}/backups/monday", 1)
 
 
+def test_a_receipt_checks_the_backups_of_a_directory(cli, url, tmp_path):
+    other = f"--node rocksdb://{tmp_path}/other"
+    cli("""append a '"plughplugh"' --type Placed""")
+    cli(f"append a 1 --type Placed {other}")
+    cli(f"backup foreign {other}")
+    cli("backup before")
+    cli("erase a --yes")
+    cli("backup unscavenged")
+    cli("erase a --yes --wait")
+    cli("backup after")
+    cli("receipt --backup after")
+    assert not any(b"plughplugh" in file.read_bytes() for file in (tmp_path / "after/db").iterdir())
+    for name, problem in {"before": "before", "unscavenged": "before", "foreign": "another store"}.items():
+        assert problem in cli(f"receipt --backup ./{name}", 1).replace(f"/{name}", "")
+
+
 @pytest.mark.parametrize("is_in_memory", [False, True])
 async def test_a_server_gives_the_store_the_api_and_fires_its_timers(url, is_in_memory):
     served = serving("memory://" if is_in_memory else url)
