@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -15,12 +15,16 @@ if TYPE_CHECKING:
 _HAS_STORE = pytest.StashKey[bool]()
 
 
+def _definitions(request: pytest.FixtureRequest, name: str) -> Sequence[Any]:
+    """A project may redefine a fixture, or import only some. pytest has no public way to tell."""
+    return request._fixturemanager.getfixturedefs(name, request.node) or ()
+
+
 @pytest.fixture
 def allsource_store(request: pytest.FixtureRequest) -> Iterator[MemoryStore | MemoryNode]:
     """A new, empty store for each test. It is `allsource_node` if the test or one of its fixtures names
     that one, or the project redefines it."""
-    # pytest has no public way to find out whether a fixture is redefined.
-    definitions = request._fixturemanager.getfixturedefs("allsource_node", request.node) or ()
+    definitions = _definitions(request, "allsource_node")
     if "allsource_node" in request.fixturenames or any(d.func.__module__ != __name__ for d in definitions):
         yield request.getfixturevalue("allsource_node")
         return
@@ -53,7 +57,8 @@ def _async_fixture() -> Callable[..., Any]:
 
 
 @_async_fixture()
-async def allsource_client(allsource_store: MemoryStore | MemoryNode) -> AsyncIterator[Client]:
+async def allsource_client(request: pytest.FixtureRequest) -> AsyncIterator[Client]:
     """A connected client of `allsource_store`, in the test's own event loop."""
-    async with allsource_store.client() as client:
+    name = "allsource_store" if _definitions(request, "allsource_store") else "allsource_node"
+    async with request.getfixturevalue(name).client() as client:
         yield client

@@ -1,5 +1,8 @@
 """Which store the plugin gives a test."""
 
+import subprocess
+import sys
+
 import pytest
 
 from allsource.testing.node import MemoryNode
@@ -31,3 +34,16 @@ class TestRedefinedNode:
 
     async def test_the_client_uses_it(self, allsource_client):
         assert len((await allsource_client.cluster())["partitions"]) == 2
+
+
+def test_a_project_may_import_only_the_client_and_the_node(tmp_path):
+    (tmp_path / "test_it.py").write_text(
+        "import pytest\n"
+        "from allsource.testing import allsource_client, allsource_node\n"
+        "@pytest.mark.asyncio\n"
+        "async def test_it(allsource_client):\n"
+        "    assert (await allsource_client.cluster())['nodes']\n"
+    )
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "pytest_asyncio.plugin"]
+    run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert run.returncode == 0, run.stdout
