@@ -7,6 +7,7 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from functools import partial
+from time import monotonic
 
 from allsource.client.consuming.consumer import has_start
 from allsource.common.blocking.forwarding import Blocking, blocking, in_loop
@@ -22,6 +23,12 @@ from allsource.worker.process import EXIT_S, STOP_TIMEOUT_S
 from allsource.worker.relays import relay_beside
 from allsource.worker.targets import Job, load, start
 
+START_S = 10.0
+"""How long the beginning of a block waits for a store that takes no writes."""
+_NO_START = (
+    "the store has not recorded the start of %s within %g s. A new group misses the events until it does;"
+    " check the store and its disk"
+)
 _POLL_S = 0.005
 _log = logging.getLogger("allsource.worker")
 
@@ -42,7 +49,8 @@ def running(
             workers.wait()  # or do the program's own work
 
     `targets` and `relay` are as in `run_worker`, but a single target needs no list. A `Client` that is not
-    open yet is opened, and closed at the end. A group with `start="end"` gets all events of the block.
+    open yet is opened, and closed at the end. A group with `start="end"` gets all events of the block,
+    which waits up to 10 s for the store to record that start.
 
     The end of the block lets each job finish its work in progress. What is left after `stop_timeout_s` is
     cancelled, and repeated at the next start. A plain `with` in the main thread also ends at SIGTERM,
@@ -62,10 +70,11 @@ class Workers:
 
     def __init__(self, jobs: list[Job]) -> None:
         self._jobs, self._has_ended = jobs, asyncio.Event()
+        self._running = {id(job): job for job in jobs}
         self._failed: list[str] = []
         self._errors: list[BaseException] = []
         """Those that have not been raised."""
-        self._tasks = JobTasks(jobs, self._note_failure, lambda _: self._has_ended.set())
+        self._tasks = JobTasks(jobs, self._note_failure, self._note_end)
 
     def problems(self) -> list[str]:
         """Which jobs have failed, and which wait for their store, for a health check. It quotes no error,
@@ -79,9 +88,16 @@ class Workers:
 
     async def _started(self) -> None:
         """A new group with `start="end"` would miss the events that the application appends earlier."""
-        consumers = [job.consumer for job in self._jobs if job.consumer is not None]
-        while not (all(map(has_start, consumers)) or self._has_ended.is_set()):  # noqa: ASYNC110
+        deadline = monotonic() + START_S
+        while late := [j.name for j in self._running.values() if j.consumer and not has_start(j.consumer)]:
+            if monotonic() >= deadline:  # the application can still serve reads, as on a full disk
+                _log.warning(_NO_START, ", ".join(late), START_S)
+                return
             await asyncio.sleep(_POLL_S)  # they may be in other threads
+
+    def _note_end(self, job: Job) -> None:
+        del self._running[id(job)]
+        self._has_ended.set()
 
     def _note_failure(self, summary: str, error: BaseException, job: Job) -> None:
         _log.error("%s: %s", summary, job.name, exc_info=error)

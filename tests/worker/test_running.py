@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from allsource import BlockingClient, Client, HandlerFailed, InvalidRequest, NewEvent, SqliteTable
+from allsource import BlockingClient, Client, DiskFull, HandlerFailed, InvalidRequest, NewEvent, SqliteTable
 from allsource.client import Backoff
 from allsource.testing.store import MemoryStore
 from allsource.worker import running
@@ -160,3 +160,17 @@ def test_a_connection_that_is_bound_to_the_callers_thread_is_refused_at_once(sto
 
         with pytest.raises(InvalidRequest, match="check_same_thread"), running(handle):
             pass
+
+
+async def test_the_block_begins_although_the_store_records_no_start(store, monkeypatch, caplog):
+    async def refuse(*_):
+        raise DiskFull("the disk is full")
+
+    @store.client().consumer("g", start="end")
+    async def handle(event, context):
+        pass
+
+    monkeypatch.setattr("allsource.worker.in_process.START_S", 0.01)
+    monkeypatch.setattr("allsource.embedded.service.EmbeddedService._append", refuse)
+    async with asyncio.timeout(WAIT_S), running(handle, stop_timeout_s=0.01):
+        assert "has not recorded the start of g" in caplog.text
