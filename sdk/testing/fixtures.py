@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -12,38 +12,36 @@ if TYPE_CHECKING:
     from allsource.testing.node import MemoryNode
     from allsource.testing.store import MemoryStore
 
-_HAS_STORE = pytest.StashKey[bool]()
-
-
-def _definitions(request: pytest.FixtureRequest, name: str) -> Sequence[Any]:
-    """A project may redefine a fixture, or import only some. pytest has no public way to tell."""
-    return request._fixturemanager.getfixturedefs(name, request.node) or ()
-
 
 @pytest.fixture
-def allsource_store(request: pytest.FixtureRequest) -> Iterator[MemoryStore | MemoryNode]:
-    """A new, empty store for each test. It is `allsource_node` if the test or one of its fixtures names
-    that one, or the project redefines it."""
-    definitions = _definitions(request, "allsource_node")
-    if "allsource_node" in request.fixturenames or any(d.func.__module__ != __name__ for d in definitions):
-        yield request.getfixturevalue("allsource_node")
-        return
+def allsource_node(request: pytest.FixtureRequest) -> Iterator[MemoryNode | MemoryStore]:
+    """A new, empty node, for a test that needs HTTP or faults. If only this plugin's fixtures ask for it,
+    they get a store in memory, which starts much faster. Redefine it to give them another store."""
     from allsource.testing.store import MemoryStore
 
-    request.node.stash[_HAS_STORE] = True
-    with MemoryStore() as store:
-        yield store
+    if _names_the_node(request):
+        from allsource.testing.node import MemoryNode
+
+        with MemoryNode() as node:
+            yield node
+    else:
+        with MemoryStore() as store:
+            yield store
+
+
+def _names_the_node(request: pytest.FixtureRequest) -> bool:
+    """pytest has no public way to tell who asks for a fixture."""
+    test = request.node._fixtureinfo
+    others = [d for each in test.name2fixturedefs.values() for d in each if d.func.__module__ != __name__]
+    is_named = "allsource_node" in (*test.initialnames, *(name for d in others for name in d.argnames))
+    return is_named or "allsource_node" not in test.names_closure  # `getfixturevalue` asks for it
 
 
 @pytest.fixture
-def allsource_node(request: pytest.FixtureRequest) -> Iterator[MemoryNode]:
-    """A new, empty node, for a test that needs HTTP or faults."""
-    from allsource.testing.node import MemoryNode
-
-    if request.node.stash.get(_HAS_STORE, False):
-        pytest.fail("this test has a store already; name allsource_node in its arguments", pytrace=False)
-    with MemoryNode() as node:
-        yield node
+def allsource_store(allsource_node: MemoryNode | MemoryStore) -> MemoryNode | MemoryStore:
+    """A new, empty store for each test. It is a node if the test or one of its fixtures names
+    `allsource_node`."""
+    return allsource_node
 
 
 def _async_fixture() -> Callable[..., Any]:
@@ -57,8 +55,7 @@ def _async_fixture() -> Callable[..., Any]:
 
 
 @_async_fixture()
-async def allsource_client(request: pytest.FixtureRequest) -> AsyncIterator[Client]:
-    """A connected client of `allsource_store`, in the test's own event loop."""
-    name = "allsource_store" if _definitions(request, "allsource_store") else "allsource_node"
-    async with request.getfixturevalue(name).client() as client:
+async def allsource_client(allsource_node: MemoryNode | MemoryStore) -> AsyncIterator[Client]:
+    """A connected client of the test's store, in the test's own event loop."""
+    async with allsource_node.client() as client:
         yield client

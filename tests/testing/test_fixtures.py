@@ -21,15 +21,23 @@ async def test_a_test_that_names_the_node_has_no_other_store(
     assert len((await allsource_client.cluster())["nodes"]) == 1
 
 
-def test_a_node_cannot_join_a_test_that_has_a_store(allsource_store, request):
-    with pytest.raises(pytest.fail.Exception):
-        request.getfixturevalue("allsource_node")
+@pytest.fixture
+def base_url(allsource_node):
+    return allsource_node.http
+
+
+def test_a_fixture_that_names_the_node_gets_one(allsource_store, base_url):
+    assert allsource_store.http == base_url
+
+
+def test_a_node_can_be_requested_at_run_time(request):
+    assert isinstance(request.getfixturevalue("allsource_node"), MemoryNode)
 
 
 class TestRedefinedNode:
-    @pytest.fixture
-    def allsource_node(self):
-        with MemoryNode(partitions=2) as node:
+    @pytest.fixture(params=[2])
+    def allsource_node(self, request):
+        with MemoryNode(partitions=request.param) as node:
             yield node
 
     async def test_the_client_uses_it(self, allsource_client):
@@ -42,7 +50,7 @@ def test_a_project_may_import_only_the_client_and_the_node(tmp_path):
         "from allsource.testing import allsource_client, allsource_node\n"
         "@pytest.mark.asyncio\n"
         "async def test_it(allsource_client):\n"
-        "    assert (await allsource_client.cluster())['nodes']\n"
+        "    assert await allsource_client.cluster()\n"
     )
     command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "pytest_asyncio.plugin"]
     run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
