@@ -498,7 +498,7 @@ def test_the_unmutated_decision_passes() -> None:
 def test_broken_decisions_fail_the_contract(
     mutant: Callable[[AppendRequest, Checked, DecisionLog], Decision], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_engine, "decide", lambda *arguments, checked_to: mutant(*arguments))
+    monkeypatch.setattr(log_engine, "decide", lambda *arguments, **_: mutant(*arguments))
     assert breaks_the_decision(), mutant.__doc__
 
 

@@ -97,7 +97,7 @@ class TimerWriter:
         """Fire through the queue, which must find exactly what is due."""
         now_us, after, fired = self.now_us, None, set()
         while after != "" and self.last:
-            due, after, _ = self.queue.page(self.last, now_us, after or "")
+            due, after, *_ = self.queue.page(self.last, now_us, after or "")
             for stream in due:
                 request = stream.firing(now_us, LIMITS)
                 assert self.write(request)
@@ -174,7 +174,7 @@ class TimerLogContract:
             assert writer.write(AppendRequest((), timers=tuple(timers_of(stream, timers))))
         found, after = [], None
         while after != "":
-            streams, after, _ = writer.queue.page(writer.last, writer.now_us, after or "")
+            streams, after, *_ = writer.queue.page(writer.last, writer.now_us, after or "")
             found.append([each.timers.stream for each in streams])
         assert list(map(len, found)) == pages
         assert [stream for page in found for stream in page] == STREAMS

@@ -226,7 +226,7 @@ async def test_sessions_that_outlast_a_promotion_do_not_mix_histories(server, sc
 
         async with late._engine._pool.connection(), AsyncExitStack() as held:
             relays[1].server = standby  # the old primary still serves the open connections
-            while late._history != early._history:
+            while late._engine.history != early._engine.history:
                 await held.enter_async_context(late._engine._pool.connection())
         assert [event.type for event in await late.read_stream(STREAM)] == ["Kept", "New", "Last"]
 
