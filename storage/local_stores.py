@@ -79,7 +79,7 @@ def memory_name(address: str) -> str:
     """The name in a `memory:` address, or "". Raises `InvalidRequest`."""
     parts = urlsplit(address)
     if parts.path or parts.query or parts.fragment or not re.fullmatch(r"[\w.-]*", parts.netloc):
-        raise InvalidRequest("invalid address: memory:// takes no path or options")
+        raise InvalidRequest("invalid address: use memory://, without a path or options")
     return parts.netloc
 
 

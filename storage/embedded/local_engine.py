@@ -225,7 +225,10 @@ class LocalEngine(ABC):
         return read.partition
 
     def _holder_of(self, stream: str) -> int:
-        return partition_of(stream, self.partition_count)
+        """Without a control partition, its streams can only be those that log format 1 has hashed."""
+        count = self.partition_count
+        partition = partition_of(stream, count)
+        return partition_of_tag(stream, count) if partition == count else partition
 
     def source_of(self, read: PageRead) -> EventSource:
         """The stream, tag or partition that a read addresses."""
