@@ -45,6 +45,7 @@ async def store(opening, first, monkeypatch):
     async with opening as store:
         with monkeypatch.context() as patch:
             patch.setattr(local_engine, "without_creating_reserved", lambda request: request)
+            patch.setattr("allsource.storage.model.appends.append.check_own_stream", lambda *_: None)
             await store.append(OLD, first, "no_stream")
         yield store
 
