@@ -63,8 +63,8 @@ async def test_a_database_that_is_put_back_from_a_template_is_a_restore(server, 
     server.psql("DROP DATABASE shop WITH (FORCE); CREATE DATABASE shop TEMPLATE saved")
     async with started(nodes) as client:
         await write(client.append, "new", 3)
+        await until_suspended(client)  # its record moves the partition's end
         await check_cursors(client, kept, lost)
-        await until_suspended(client)
 
 
 async def test_the_command_suspends_only_a_stopped_node(nodes, dsn):
