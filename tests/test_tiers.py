@@ -93,8 +93,8 @@ def test_a_matrix_keeps_each_value_and_its_regression_cases(tmp_path: Path, monk
 @pytest.mark.parametrize("rule", [*"abcd", pytest.param("r", marks=pytest.mark.regression)])
 def test_matrix(rule, engine): ...
 """
-    monkeypatch.setitem(TREE, "tests/test_matrix", source)
-    selected, _ = collect(tmp_path, "-m", "not slow", "tests/test_matrix.py")
+    monkeypatch.setitem(TREE, module := "tests/test_matrix", source)
+    selected, _ = collect(tmp_path, "-m", "not slow", f"{module}.py")
     cells = sorted(name.removeprefix("test_matrix[").removesuffix("]") for name in selected)
     assert [cell[0] for cell in cells] == [*"abcdrr"]
-    assert len(collect(tmp_path, "tests/test_matrix.py")[0]) == 10
+    assert len(collect(tmp_path, f"{module}.py")[0]) == 10

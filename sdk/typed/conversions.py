@@ -30,7 +30,7 @@ class Conversions(msgspec.Struct, array_like=True):
 
     steps: list[tuple[str, str]]
     """The kind and the argument of each step for the object itself."""
-    parts: dict[int, Conversions]
+    parts: dict[int, "Conversions"]  # noqa: UP037 (msgspec 0.21 evaluates it before the class exists)
     """By the index in `_parts`."""
 
 

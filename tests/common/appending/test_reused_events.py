@@ -14,14 +14,14 @@ from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names,
 async def test_a_retry_after_an_unknown_outcome_may_use_a_new_timer() -> None:
     tick = event("Tick")
     async with open_repository("memory://") as store:
-        append = store._append_checked
+        append = store._engine.append
 
         async def unanswered(request: AppendRequest, events: Any) -> None:
             await append(request, events)
             raise OutcomeUnknown("the response was lost")
 
         for count in (1, 2):
-            with mock.patch.object(store, "_append_checked", unanswered), pytest.raises(OutcomeUnknown):
+            with mock.patch.object(store._engine, "append", unanswered), pytest.raises(OutcomeUnknown):
                 await store.append("a", [], timers=[Timer("t", NOW, tick)])
             assert len(await after_firing(store, "a")) == count
             await store.append("b", [], timers=[Timer("t", NOW, tick)])
