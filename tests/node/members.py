@@ -188,6 +188,7 @@ class Cluster:
         self.map = founding_map(self.settings)
         self.storages: dict[str, MemoryStorage] = {}
         self.members: dict[str, ServingNode] = {}
+        self._killed: list[ServingNode] = []
         self.metrics: dict[str, LockFreeMetrics] = {}
         self.queues: dict[str, LockFreeEventQueue[Any]] = {}
         self.views: dict[str, NodeStatus] = {}
@@ -214,6 +215,8 @@ class Cluster:
     async def __aexit__(self, *_: object) -> None:
         for node_id in list(self.members):
             self.members.pop(node_id).stop()
+        for member in self._killed:  # or they would start rounds while the loop closes
+            member.tasks.stop()
 
     def found(self, node_id: str) -> None:
         """Give a member the storage of a founder of a newly bootstrapped cluster."""
@@ -268,6 +271,7 @@ class Cluster:
     def kill(self, node_id: str) -> None:
         """Simulate a crash: peers see EOF immediately, then refused connections."""
         member = self.members.pop(node_id)
+        self._killed.append(member)
         member.driver.stop()
         member.tasks.scavenger.stop()
         for other in self.members.values():
