@@ -217,7 +217,7 @@ def test_timers_and_archived_erasures_arrive(sender, checkpoint, target, monkeyp
     copy(checkpoint(), target, P)
     assert_same(target, sender)
     assert read_format(target.path).has_format_5
-    due, _, _ = TimerWriter(target).queue.page(writer.last, 50, "")
+    due = TimerWriter(target).queue.page(writer.last, 50, "").due
     assert [each.timers.stream for each in due] == [B]
 
 
