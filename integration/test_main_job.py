@@ -62,7 +62,10 @@ async def projecting(
     """Copy the payments into the database, and park those of the `failing` streams."""
     table = SqliteTable(database)
 
-    @client.consumer("ledger", prefix="order-", table=table, poison="park", retry=Backoff(attempts=1))
+    # The input has a truncated stream.
+    @client.consumer(
+        "ledger", prefix="order-", table=table, poison="park", retry=Backoff(1), on_deleted="skip"
+    )
     async def project(event: Event, context: Context) -> None:
         if event.stream in failing:
             raise RuntimeError("a bug in the handler")
