@@ -103,7 +103,7 @@ async def streams(engine: Engine, prefix: str) -> AsyncGenerator[StreamInfo]:
     reads = [ListStreams(each, prefix, limit=_STREAMS_AT_ONCE) for each in range(engine.partition_count)]
     if engine.reads_all_partitions:
         firsts: list[StreamsPage] = [await engine.submit(ListAllStreams(0, prefix, limit=len(reads) + 1))]
-        firsts *= len(reads)
+        firsts *= len(reads)  # each partition continues after that page, which counts as the first one's
     else:
         firsts = await gather_all(engine.submit(read._replace(limit=1)) for read in reads)
     for read, first in zip(reads, firsts, strict=True):

@@ -70,11 +70,10 @@ class Workers:
 
     def __init__(self, jobs: list[Job]) -> None:
         self._jobs, self._has_ended = jobs, asyncio.Event()
-        self._running = {id(job): job for job in jobs}
         self._failed: list[str] = []
         self._errors: list[BaseException] = []
         """Those that have not been raised."""
-        self._tasks = JobTasks(jobs, self._note_failure, self._note_end)
+        self._tasks = JobTasks(jobs, self._note_failure, lambda _: self._has_ended.set())
 
     def problems(self) -> list[str]:
         """Which jobs have failed, and which wait for their store, for a health check. It quotes no error,
@@ -89,15 +88,11 @@ class Workers:
     async def _started(self) -> None:
         """A new group with `start="end"` would miss the events that the application appends earlier."""
         deadline = monotonic() + START_S
-        while late := [j.name for j in self._running.values() if j.consumer and not has_start(j.consumer)]:
+        while late := [j.name for j in self._tasks.running if j.consumer and not has_start(j.consumer)]:
             if monotonic() >= deadline:  # the application can still serve reads, as on a full disk
                 _log.warning(_NO_START, ", ".join(late), START_S)
                 return
             await asyncio.sleep(_POLL_S)  # they may be in other threads
-
-    def _note_end(self, job: Job) -> None:
-        del self._running[id(job)]
-        self._has_ended.set()
 
     def _note_failure(self, summary: str, error: BaseException, job: Job) -> None:
         _log.error("%s: %s", summary, job.name, exc_info=error)

@@ -23,7 +23,7 @@ class JobTasks:
 
     async def stop(self, limit: Awaitable[object]) -> list[str]:
         """Let the jobs finish their work in progress, until `limit` ends. Returns those that still run."""
-        self._tasks += [asyncio.create_task(self._stop(job)) for job, t in self._running if not t.done()]
+        self._tasks += [asyncio.create_task(self._stop(job)) for job in self.running]
         either: list[asyncio.Future[Any]] = [
             asyncio.ensure_future(limit),
             asyncio.ensure_future(asyncio.wait(self._tasks)),
@@ -33,7 +33,12 @@ class JobTasks:
         finally:
             for each in either:
                 each.cancel()
-        return [job.name for job, task in self._running if not task.done()]
+        return [job.name for job in self.running]
+
+    @property
+    def running(self) -> list[Job]:
+        """The jobs whose `run` has not returned."""
+        return [job for job, task in self._running if not task.done()]
 
     @property
     def have_ended(self) -> bool:

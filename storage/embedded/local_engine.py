@@ -69,10 +69,10 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.expected import EXISTS, NEVER_MET, NO_STREAM, show_expected
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.partition import (
-    DELETIONS,
     POLICY_STREAM,
     SYSTEM_PREFIX,
     check_own_stream,
+    is_unlisted,
     partition_of,
     partition_of_tag,
     reserved_refused,
@@ -173,9 +173,7 @@ class LocalEngine(ABC):
         if isinstance(request, AppendRequest):
             if request.firing is not None:
                 return await self._fire(request)
-            if any(
-                part.stream.startswith(DELETIONS) or part.stream == POLICY_STREAM for part in request.parts
-            ):
+            if any(is_unlisted(part.stream) for part in request.parts):
                 await self._after_earlier_appends()
                 return await self._append_own(request)
             return await self.append(request)
@@ -265,7 +263,7 @@ class LocalEngine(ABC):
         if partition == self.partition_count:  # only a cluster has the control partition
             raise reserved_refused(request.parts[0].stream)
         checked = check_append(without_creating_reserved(request), self._request_limits)
-        if any(part.stream.startswith(DELETIONS) or part.stream == POLICY_STREAM for part in request.parts):
+        if any(is_unlisted(part.stream) for part in request.parts):
             return await self._append_own(request)
         return await self._append_and_notify(partition, request, checked)
 

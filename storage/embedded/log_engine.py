@@ -337,8 +337,7 @@ class LogEngine(LocalEngine):
             await self._order.wait()
 
     async def _append_after_large(self, valid: ValidAppend) -> AppendResult:
-        self._sync.check_loop()
-        await self._order.wait()
+        await self._after_earlier_appends()
         return await self._append_and_notify(*valid)
 
     async def _append_large(
