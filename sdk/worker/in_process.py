@@ -14,7 +14,7 @@ from allsource.common.blocking.forwarding import Blocking, blocking, in_loop
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import seconds
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.worker.blocked_loop import StopRecorder
 from allsource.worker.blocks import TargetBlock
 from allsource.worker.health import reasons_of
@@ -25,10 +25,6 @@ from allsource.worker.targets import Job, load, start
 
 START_S = 10.0
 """How long the beginning of a block waits for a store that takes no writes."""
-_NO_START = (
-    "the store has not recorded the start of %s within %g s. A new group misses the events until it does;"
-    " check the store and its disk"
-)
 _POLL_S = 0.005
 _log = logging.getLogger("allsource.worker")
 
@@ -49,8 +45,8 @@ def running(
             workers.wait()  # or do the program's own work
 
     `targets` and `relay` are as in `run_worker`, but a single target needs no list. A `Client` that is not
-    open yet is opened, and closed at the end. A group with `start="end"` gets all events of the block,
-    which waits up to 10 s for the store to record that start.
+    open yet is opened, and closed at the end. A group with `start="end"` gets all events of the block.
+    If the store has not recorded that start within 10 s, entering the block raises `Unavailable`.
 
     The end of the block lets each job finish its work in progress. What is left after `stop_timeout_s` is
     cancelled, and repeated at the next start. A plain `with` in the main thread also ends at SIGTERM,
@@ -89,9 +85,11 @@ class Workers:
         """A new group with `start="end"` would miss the events that the application appends earlier."""
         deadline = monotonic() + START_S
         while late := [j.name for j in self._tasks.running if j.consumer and not has_start(j.consumer)]:
-            if monotonic() >= deadline:  # the application can still serve reads, as on a full disk
-                _log.warning(_NO_START, ", ".join(late), START_S)
-                return
+            if monotonic() >= deadline:
+                raise Unavailable(
+                    f"the store has not recorded the start of {', '.join(late)} within {START_S:g} s, and a"
+                    ' new group with start="end" would miss events. Check the store and its disk'
+                )
             await asyncio.sleep(_POLL_S)  # they may be in other threads
 
     def _note_failure(self, summary: str, error: BaseException, job: Job) -> None:

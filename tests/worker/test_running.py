@@ -10,7 +10,16 @@ from contextlib import closing
 
 import pytest
 
-from allsource import BlockingClient, Client, DiskFull, HandlerFailed, InvalidRequest, NewEvent, SqliteTable
+from allsource import (
+    BlockingClient,
+    Client,
+    DiskFull,
+    HandlerFailed,
+    InvalidRequest,
+    NewEvent,
+    SqliteTable,
+    Unavailable,
+)
 from allsource.client import Backoff
 from allsource.testing.store import MemoryStore
 from allsource.worker import running
@@ -162,15 +171,37 @@ def test_a_connection_that_is_bound_to_the_callers_thread_is_refused_at_once(sto
             pass
 
 
-async def test_the_block_begins_although_the_store_records_no_start(store, monkeypatch, caplog):
-    async def refuse(*_):
-        raise DiskFull("the disk is full")
+async def refuse_append(*_):
+    raise DiskFull("the disk is full")
 
+
+async def test_the_block_does_not_begin_if_a_new_group_would_miss_its_events(store, monkeypatch):
     @store.client().consumer("g", start="end")
     async def handle(event, context):
         pass
 
     monkeypatch.setattr("allsource.worker.in_process.START_S", 0.01)
-    monkeypatch.setattr("allsource.embedded.service.EmbeddedService._append", refuse)
-    async with asyncio.timeout(WAIT_S), running(handle, stop_timeout_s=0.01):
-        assert "has not recorded the start of g" in caplog.text
+    monkeypatch.setattr("allsource.embedded.service.EmbeddedService._append", refuse_append)
+    with pytest.raises(Unavailable, match="has not recorded the start of g"):
+        async with asyncio.timeout(WAIT_S), running(handle, stop_timeout_s=0.01):
+            pytest.fail("the block has begun")
+
+
+async def test_the_block_of_an_existing_group_begins_on_a_full_disk(store, monkeypatch):
+    def consumer_of(client):
+        @client.consumer("g", start="end")
+        async def handle(event, context):
+            handled.set()
+
+        return handle
+
+    handled = asyncio.Event()
+    async with asyncio.timeout(WAIT_S), store.client() as client:
+        async with running(consumer_of(client)):
+            await client.append("s", NewEvent.json("T"))
+            await handled.wait()
+
+        monkeypatch.setattr("allsource.worker.in_process.START_S", WAIT_S)
+        monkeypatch.setattr("allsource.embedded.service.EmbeddedService._append", refuse_append)
+        async with running(consumer_of(client), stop_timeout_s=0.01):
+            assert [event.type async for event in client.stream("s")] == ["T"]
