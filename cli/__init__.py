@@ -19,7 +19,7 @@ Shared code:
 - `output` and `numbers` format output; `atomic_file` writes files, and `file_locks` locks them
 - `output_disk` keeps a backup or an export from filling a node's disk
 - `event_text` parses and formats events
-- `readable` narrows a read of all streams to a user's grants
+- `readable` narrows a read of all streams to a user's grants; `by_namespace` selects a namespace's streams
 - `cut` finds a consistent cut
 - `preflight` runs checks before a node starts
 

@@ -8,12 +8,19 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import click
 
+from allsource.cli.by_namespace import (
+    check_within,
+    live_streams,
+    namespace_of,
+    namespace_option,
+    warn_of_left_out,
+)
 from allsource.cli.deletion.outside import NamedCopies
 from allsource.cli.deletion.receipt import copy_options, give_receipt
 from allsource.cli.events.find import PREVIEW_STREAMS, erase_by_label, erase_ended_timers
@@ -31,7 +38,7 @@ from allsource.cli.options import (
 from allsource.cli.output import echo_json, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
-from allsource.cli.transfer.records import read_records, read_timer_record
+from allsource.cli.transfer.records import read_all_records, read_records, read_timer_record
 from allsource.client import Client
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import ReadReceipt, ReadTimers
@@ -53,6 +60,8 @@ from allsource.storage.model.partition import (
     tag_of,
 )
 from allsource.storage.model.printable import pluralize, printable, ranges
+from allsource.storage.model.stream_names.namespaces import Namespace
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 _VERSION = click.IntRange(1, NUMBER_MAX)
 _DONE = {"delete": "deleted", "truncate": "deleted", "erase": "erased"}
@@ -67,6 +76,12 @@ def _once(context: click.Context, option: click.Parameter, values: Sequence[Any]
 
 
 def _shared_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(command)
+    def with_namespace(*, target: Target, namespace: str | None, **options: Any) -> Any:
+        selected = None if namespace is None else namespace_of(target, namespace)
+        return command(target=target, namespace=selected, **options)
+
+    decorated: Callable[..., Any] = with_namespace
     for option in (
         json_option(),
         dry_run_option("what would be removed"),
@@ -79,6 +94,7 @@ def _shared_options(command: Callable[..., Any]) -> Callable[..., Any]:
             callback=_once,
             help="Fail unless STREAM has this version.",
         ),
+        namespace_option("All streams of this namespace. With another selection, only those within it."),
         click.option(
             "--tag", type=TAG, multiple=True, callback=_once, help="All streams whose first {tag} is this."
         ),
@@ -88,8 +104,8 @@ def _shared_options(command: Callable[..., Any]) -> Callable[..., Any]:
         click.argument("stream", required=False),
         target_options,
     ):
-        command = option(command)
-    return command
+        decorated = option(decorated)
+    return decorated
 
 
 @click.command()
@@ -101,7 +117,7 @@ def delete(forever: bool, **options: Any) -> int:
     Shows what it will remove, and asks. A stream that gets new events after the preview is left unchanged,
     and the exit status is 1. Without --forever, an append reopens a stream after its old version.
     """
-    return _remove(RemovalCommand("delete", forever=forever), **options)
+    return remove_streams(RemovalCommand("delete", forever=forever), **options)
 
 
 @click.command()
@@ -121,7 +137,7 @@ def truncate(before: int, **options: Any) -> int:
     Shows what it will remove, and asks. With --prefix or --tag, a stream that ends below that version loses
     all the events in the preview.
     """
-    return _remove(RemovalCommand("truncate", before=before), **options)
+    return remove_streams(RemovalCommand("truncate", before=before), **options)
 
 
 @click.command()
@@ -154,6 +170,8 @@ def erase(wait: bool, backups: tuple[str, ...], exports: tuple[Path, ...], **opt
     --wait continues as `allsource receipt` does. The exit status is then 0 only if no listed copy has the
     data.
     """
+    if options["namespace"] and (wait or options["labels"]):
+        raise click.UsageError("--namespace cannot be combined with --label or --wait")
     if not wait:
         if backups or exports:
             raise click.UsageError("--backup and --export name copies for the receipt; add --wait")
@@ -164,7 +182,8 @@ def erase(wait: bool, backups: tuple[str, ...], exports: tuple[Path, ...], **opt
     try:
         if not (status := _erase(**options, show_json=document.update)):
             show_json = partial(document.__setitem__, "receipt") if options["as_json"] else None
-            status = give_receipt(options["target"], named, ReadReceipt(starts=True), show_json)
+            request = ReadReceipt(starts=True)
+            status = give_receipt(options["target"], named, request, show_json)
     finally:  # also say what was erased if there is no receipt
         if document:
             echo_json(document)
@@ -178,24 +197,27 @@ def _erase(versions: tuple[int, ...], labels: tuple[str, ...], **options: Any) -
             raise click.UsageError(
                 "--label cannot be combined with STREAM, --prefix, --tag, --version or --expected-version"
             )
+        del options["namespace"]
         return erase_by_label(labels=labels, **options)
-    return _remove(RemovalCommand("erase", versions=tuple(sorted(set(versions))) or None), **options)
+    return remove_streams(RemovalCommand("erase", versions=tuple(sorted(set(versions))) or None), **options)
 
 
-def _remove(
+def remove_streams(
     removal: RemovalCommand,
     *,
     target: Target,
-    stream: str | None,
-    prefix: str | None,
-    tag: str | None,
-    expected_version: int | None,
+    namespace: Namespace | None,
+    stream: str | None = None,
+    prefix: str | None = None,
+    tag: str | None = None,
+    expected_version: int | None = None,
     yes: bool,
-    dry_run: bool,
-    as_json: bool,
+    dry_run: bool = False,
+    as_json: bool = False,
     show_json: Callable[[Any], None] = echo_json,
 ) -> int:
-    selection = StreamSelection(stream, prefix, tag, expected_version)
+    """Run one of the three commands, and return its exit status."""
+    selection = StreamSelection(stream, prefix, tag, expected_version, namespace)
     _check(selection, removal)
     steps = run_loop(_plan(target, selection, removal))
     asks = bool(steps) and not (yes or dry_run)
@@ -207,6 +229,12 @@ def _remove(
             f"note: only the first pair of braces is a tag, so a stream like"
             f" 'a-{{b}}-{{{tag}}}' is not selected"
         )
+    if (
+        prefix is not None
+        and not target.database
+        and (left_out := run_loop(_left_out(target, prefix, removal)))
+    ):
+        show_json = partial(_with_left_out, show_json, left_out)
     if asks:
         confirm("This cannot be undone. Proceed?")
     try:
@@ -220,9 +248,13 @@ def _remove(
 
 
 def _check(selection: StreamSelection, removal: RemovalCommand) -> None:
-    stream, prefix, tag, expected = selection
-    if [stream, prefix, tag].count(None) != 2:
-        raise click.UsageError("specify exactly one of STREAM, --prefix PREFIX and --tag TAG")
+    stream, prefix, tag, expected, namespace = selection
+    given = [each for each in (stream, prefix, tag) if each is not None]
+    if len(given) > 1 or not (given or namespace):
+        raise click.UsageError(
+            "specify exactly one of STREAM, --prefix PREFIX and --tag TAG, or --namespace"
+        )
+    check_within(namespace, prefix if stream is None else stream)
     if expected is not None and stream is None:
         raise click.UsageError("--expected-version needs one STREAM")
     if prefix is not None:
@@ -236,6 +268,25 @@ def _check(selection: StreamSelection, removal: RemovalCommand) -> None:
 async def _plan(target: Target, selection: StreamSelection, removal: RemovalCommand) -> list[StreamChange]:
     async with target.connect() as client:
         return await plan(client, selection, removal)
+
+
+async def _left_out(target: Target, prefix: str, removal: RemovalCommand) -> list[str]:
+    async def find(client: Client, prefixes: tuple[str, ...]) -> set[str]:
+        names = await live_streams(client, prefixes)
+        if removal.operation == "erase":  # it covers deleted events too
+            names |= {
+                each.stream
+                for each in await read_all_records(client, prefixes)
+                if each.state.first_version > 1
+            }
+        return names
+
+    async with target.connect() as client:
+        return await warn_of_left_out(client, (prefix,), find)
+
+
+def _with_left_out(show_json: Callable[[Any], None], streams: list[str], result: dict[str, Any]) -> None:
+    show_json(result | {"left_out": streams})
 
 
 async def _carry_out(target: Target, steps: list[StreamChange]) -> None:
@@ -353,13 +404,25 @@ class RemovalCommand(NamedTuple):
 
 
 class StreamSelection(NamedTuple):
-    """The streams to change: exactly one of the first three fields is set."""
+    """The streams to change. One of the first three fields is set, or else the namespace."""
 
     stream: str | None
     prefix: str | None
     tag: str | None
     expected: int | None = None
     """The version that `stream` must have."""
+    namespace: Namespace | None = None
+
+    @property
+    def prefixes(self) -> tuple[str, ...]:
+        """What the selected names begin with."""
+        if self.prefix is None and self.namespace:
+            return self.namespace.stream_prefixes
+        return (self.prefix or "",)
+
+    def covers(self, stream: str) -> bool:
+        """Whether the stream has the prefix and the tag, and is in the namespace."""
+        return stream.startswith(self.prefixes) and self.tag in (None, tag_of(stream))
 
 
 @dataclass(slots=True)
@@ -459,7 +522,8 @@ def _step(
 ) -> StreamChange | None:
     """Fit the removal to a stream that holds the versions from `first` to `version`."""
     versions: range | tuple[int, ...] = range(first, version + 1)
-    expected: Expectation = version
+    # The store removes a stream's snapshots by itself, maybe before their turn.
+    expected: Expectation = "any" if selection.stream is None and is_snapshot_stream(stream) else version
     if removal.operation == "delete":
         is_needed = version > 0 or selection.stream is not None
         return StreamChange(stream, version, removal, versions, expected) if is_needed else None
@@ -507,11 +571,13 @@ async def _pending_timers(client: Client, selection: StreamSelection) -> Counter
             streams = [timer.stream for timer in await client.timers(selection.stream)]
             if not streams and await _has_ended_timers(client, selection.stream):
                 return Counter({selection.stream: 0})
-        elif selection.prefix is not None:
-            streams = [timer.stream async for timer in client.scan_timers(prefix=selection.prefix)]
         elif (tag := selection.tag) is not None:
             async for page in timer_pages(client, ReadTimers(await _partition_of_tag(client, tag))):
-                streams += [timer.stream for timer in page.timers() if tag_of(timer.stream) == tag]
+                streams += [timer.stream for timer in page.timers() if selection.covers(timer.stream)]
+        else:
+            streams = [
+                timer.stream async for timer in client.scan_timers() if selection.covers(timer.stream)
+            ]
     return Counter(streams)
 
 
@@ -529,13 +595,15 @@ async def _first_versions(
     client: Client, selection: StreamSelection, removal: RemovalCommand
 ) -> dict[str, int]:
     """The selected streams, each with its first version, or 0 if that is unknown."""
-    if selection.prefix is not None:
-        infos = await client.list_streams(prefix=selection.prefix, limit=None, complete=True)
-        return {info.stream: info.first_version for info in infos}
     if selection.tag is not None:
-        return await _of_tag(client, selection.tag)
-    stream = selection.stream
-    assert stream is not None
+        found = await _of_tag(client, selection.tag)
+        return {stream: first for stream, first in found.items() if selection.covers(stream)}
+    if (stream := selection.stream) is None:
+        return {
+            info.stream: info.first_version
+            for prefix in selection.prefixes
+            for info in await client.list_streams(prefix=prefix, limit=None, complete=True)
+        }
     try:
         return {stream: (await client.stream_info(stream)).first_version}
     except AccessDenied:  # the role `delete` alone is enough for one stream
@@ -560,7 +628,7 @@ async def _with_deleted_events(client: Client, selection: StreamSelection) -> di
 
     async def read(partition: int) -> None:
         for record in (await read_records(client, partition, count)).records:
-            if record.stream.startswith(selection.prefix or "") and tag in (None, tag_of(record.stream)):
+            if selection.covers(record.stream):
                 states[record.stream] = record.state
 
     try:

@@ -13,6 +13,7 @@ from allsource.cli.backup.archive import Archive
 from allsource.cli.backup.command import microseconds_of, showing
 from allsource.cli.backup.manifest import Manifest
 from allsource.cli.backup.stores import Archived
+from allsource.cli.by_namespace import check_within, namespace_of, namespace_option, warn_of_left_out
 from allsource.cli.extract.backed_up import BackedUpLog, Undo
 from allsource.cli.extract.files import (
     TIME_KEY,
@@ -33,6 +34,7 @@ from allsource.cli.output import note, say, to_type
 from allsource.cli.output_disk import OutputDisk
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.records import read_all_records
 from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.cli.transfer.stream_state.erasures import NONE_NAMED, Erasures, LabelSets, NamedErasures
 from allsource.cli.transfer.temporary import explaining_disk_errors
@@ -46,6 +48,7 @@ from allsource.storage.model.events import JSON, NewEvent, new_event_id
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_beginning, check_stream_id, partition_of
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.stream_names.namespaces import Namespace
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 from allsource.storage.model.times import rfc3339
 
@@ -58,27 +61,53 @@ _ONLY_BY_USERS = (
 class _Request(NamedTuple):
     stream: str | None
     prefix: str | None
+    namespace: Namespace | None
     since_us: int | None
     expired: bool
     unverified: bool
     label_sets: LabelSets
 
     def check(self) -> None:
-        if (self.stream is None) == (self.prefix is None):
-            raise click.UsageError("specify either --stream or --prefix")
+        given = [each for each in (self.stream, self.prefix) if each is not None]
+        if len(given) > 1 or not (given or self.namespace):
+            raise click.UsageError("specify either --stream or --prefix, or --namespace")
         if self.stream is not None:
             check_stream_id(self.stream)
-        else:
+        elif self.prefix is not None:
             check_beginning(self.prefix, "--prefix")
-        if self.since_us is None and (self.prefix or self.expired):
+        check_within(self.namespace, self.prefix if self.stream is None else self.stream)
+        if self.since_us is None and (self.prefixes or self.expired):
+            option = "--prefix" if self.prefix else "--namespace" if self.prefixes else "--expired"
             raise click.UsageError(
-                f"{'--prefix' if self.prefix else '--expired'} needs --since with a time just before the"
-                " mistake, so that earlier deletions stay"
+                f"{option} needs --since with a time just before the mistake, so that earlier deletions"
+                " stay"
             )
 
+    @property
+    def prefixes(self) -> tuple[str, ...]:
+        """Empty for one stream."""
+        if self.prefix is not None:
+            return (self.prefix,)
+        return self.namespace.stream_prefixes if self.namespace and self.stream is None else ()
+
     def selects(self, stream: str) -> bool:
-        is_named = stream.startswith(self.prefix) if self.prefix else stream == self.stream
-        return is_named and not is_snapshot_stream(stream)
+        return (stream == self.stream or stream.startswith(self.prefixes)) and not is_snapshot_stream(
+            stream
+        )
+
+    async def deleted_streams(self, client: Client, prefixes: tuple[str, ...]) -> set[str]:
+        """The streams with these prefixes that may have lost events which it would bring back."""
+        await _check_readable(client, prefixes)
+        return {
+            each.stream
+            for each in await read_all_records(client, prefixes)
+            if each.timestamp_us >= (self.since_us or 0) and each.state.first_version > 1
+        }
+
+
+async def _check_readable(client: Client, prefixes: tuple[str, ...]) -> None:
+    for prefix in prefixes:
+        await client.list_streams(prefix=prefix, limit=1, complete=True)
 
 
 @click.command()
@@ -87,6 +116,7 @@ class _Request(NamedTuple):
 @click.option("--out", "directory", type=click.Path(path_type=Path), required=True, help="A new directory.")
 @click.option("--stream", help="One stream.")
 @click.option("--prefix", type=PREFIX, help="All streams with this prefix. Needs --since.")
+@namespace_option("All streams of this namespace. Needs --since.")
 @click.option(
     "--since",
     "since_us",
@@ -101,9 +131,9 @@ class _Request(NamedTuple):
 @click.option(
     "--undelete-unverified", "unverified", is_flag=True, help="Accept events that an erasure may cover."
 )
-def extract(target: Target, directory: Path, source: str, **options: Any) -> int:
+def extract(target: Target, directory: Path, source: str, namespace: str | None, **options: Any) -> int:
     """Copy deleted events from backups into files to import."""
-    request = _Request(**options)
+    request = _Request(**options, namespace=None if namespace is None else namespace_of(target, namespace))
     request.check()
     with showing("read", "positions") as line:
         extraction = _Extraction(Archive(source), request, line.passed)
@@ -178,7 +208,8 @@ class _Extraction:
             if stream:
                 await Destination(client, count).head(stream)
             else:
-                await client.list_streams(prefix=self._request.prefix or "", limit=1, complete=True)
+                await _check_readable(client, self._request.prefixes)
+                await warn_of_left_out(client, self._request.prefixes, self._request.deleted_streams)
             # So does this. The import's check would take an unreadable erasure for none.
             erased_us = await Erasures(Destination(client, count)).last_by_label_us()
             self._seen = Extraction(identity, erased_us, self._request.unverified)

@@ -5,6 +5,7 @@
     uncertain.jsonl   the cancelled timers of streams that were written again, which are not imported
     extraction.json   the streams' state at the extraction, and the progress of the import
     report.txt        every line of both commands about a single stream
+    namespace-NAME/   the same files with one namespace's streams, for `undelete --namespace`
 
 The events keep their original versions in the file, by which the import also applies an erasure that
 follows the extraction.
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import BinaryIO, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.event_text.event_fields import in_utf8
@@ -36,6 +38,7 @@ from allsource.cli.transfer.stream_state.timers import timer_in
 from allsource.client import Event, InvalidRequest, PendingTimer, StoredBatch
 from allsource.node.http import rawjson
 from allsource.storage.files.durable import FILE_MODE, fsync, fsync_directory
+from allsource.storage.model.stream_names.namespaces import Namespace
 from allsource.storage.model.times import rfc3339
 
 EVENTS, TIMERS, UNCERTAIN = "events.jsonl", "timers.jsonl", "uncertain.jsonl"
@@ -147,6 +150,14 @@ class Files:
         if self._size >= _SECTION_BYTES:
             self._write_section(SectionEnd.at("", self.event_count, continues=True))
 
+    def add_line(self, line: bytes) -> None:
+        """Like `add_event`, for a line of another such file. Use only one of the two."""
+        self.event_count += 1
+        self._events_file.write(line)
+        self._size += len(line)
+        if self._size >= _SECTION_BYTES:
+            self._write_section(SectionEnd.at("", self.event_count, continues=True))
+
     def add_timer(self, timer: PendingTimer, *, is_uncertain: bool) -> None:
         self.timer_count += 1
         file = self._uncertain_file if is_uncertain else self._timers_file
@@ -199,6 +210,41 @@ def new_files(
         raise
 
 
+def part_for(directory: Path, whole: Extraction, namespace: Namespace) -> Path:
+    """A directory with only the namespace's streams, and with progress of its own. It is created inside
+    `directory` at the first call, unless that has no other streams. Raises `InvalidRequest`."""
+    prefixes, part = namespace.stream_prefixes, directory / f"namespace-{namespace.name}"
+    if (part / _EXTRACTION).exists():
+        return part
+    if all(name.startswith(prefixes) for name in (*whole.streams, *whole.left_out)):
+        return directory
+    if whole.runs:
+        raise InvalidRequest(f"`undelete` has begun with all of {directory}. Repeat it without --namespace")
+    streams = {name: each for name, each in whole.streams.items() if name.startswith(prefixes)}
+    if not streams:
+        raise InvalidRequest(f"{directory} has no stream of the namespace {namespace.name}")
+    shutil.rmtree(part, ignore_errors=True)  # a killed run may have begun it
+    with (directory / EVENTS).open("rb") as lines:
+        header = msgspec.json.decode(next(lines), type=_HeaderLine)
+        with new_files(
+            part, replace(whole, streams=streams), header.partitions, lambda size: None
+        ) as files:
+            for line in lines:
+                if (
+                    event := msgspec.json.decode(line, type=_EventLine)
+                ).position and event.stream in streams:
+                    files.add_line(line)
+            for name in (TIMERS, UNCERTAIN):
+                for timer, _ in read_timers(directory, name):
+                    if timer.stream in streams:
+                        files.add_timer(timer, is_uncertain=name == UNCERTAIN)
+    return part
+
+
+class _HeaderLine(msgspec.Struct):
+    partitions: int
+
+
 class _EventLine(msgspec.Struct):
     """The other lines of the file have no `position`."""
 
@@ -218,10 +264,10 @@ def read_originals(directory: Path, extraction: Extraction) -> list[Original]:
     return [Original(*key, position) for key, position in first.items()]
 
 
-def read_timers(directory: Path) -> list[tuple[PendingTimer, Record]]:
+def read_timers(directory: Path, name: str = TIMERS) -> list[tuple[PendingTimer, Record]]:
     """The timers with their lines, which an editor may have saved. Raises `InvalidRequest`, also for
     indented JSON, in which the events' data has changed."""
-    path = directory / TIMERS
+    path = directory / name
     lines, timers = in_utf8(path.read_bytes(), str(path)).split(b"\n"), []
     for number, line in enumerate(map(bytes.strip, lines), 1):
         if line:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
+from allsource.cli.by_namespace import namespace_of, namespace_option
 from allsource.cli.event_text.records import Record
 from allsource.cli.extract.changes import Changes, State
 from allsource.cli.extract.files import (
@@ -25,6 +26,7 @@ from allsource.cli.extract.files import (
     UNCERTAIN,
     ExtractedStream,
     Extraction,
+    part_for,
     read_originals,
     read_timers,
 )
@@ -110,13 +112,16 @@ def _label_sets(context: click.Context, option: click.Parameter, values: Sequenc
 )
 @erased_label_option("the extraction")
 @handle_again_option
-def undelete(
-    target: Target, directory: Path, unverified: bool, label_sets: LabelSets, handle_again: tuple[str, ...]
-) -> int:
+@namespace_option("Only the streams of this namespace.")
+def undelete(target: Target, directory: Path, namespace: str | None, **accepted: Any) -> int:
     """Import the events and timers that extract has written."""
+    selected = None if namespace is None else namespace_of(target, namespace)
     try:
         with locked_directory(directory, f"another `undelete` is importing {directory}"):
             extraction = Extraction.load(directory)
+            if selected and (part := part_for(directory, extraction, selected)) != directory:
+                note(f"allsource: the files of the namespace {selected.name} are in {part}")
+                directory, extraction = part, Extraction.load(part)
             timers = [
                 each
                 for each in read_timers(directory)
@@ -127,8 +132,7 @@ def undelete(
                 if extraction.next_step == "none" and not timers:
                     note(f"allsource: an earlier run has finished with {directory}. Nothing was changed")
                 else:
-                    accepted = _Accepted(unverified, label_sets, handle_again)
-                    run_loop(_run(target, directory, extraction, timers, accepted, report))
+                    run_loop(_run(target, directory, extraction, timers, _Accepted(**accepted), report))
             finally:
                 for name, reason in extraction.left_out.items():
                     report.warn(name, f"left as it is, because {reason}")

@@ -3,8 +3,9 @@
 from typing import NamedTuple
 
 from allsource.client import Client, NotFound
-from allsource.client.client import timer_pages
+from allsource.client.client import partition_count, timer_pages
 from allsource.cluster.protocol.requests import ReadTimers, TimersPage
+from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import DeletionState, Ranges, merged, record_of
 from allsource.storage.model.partition import deletions_stream, partition_of
@@ -85,6 +86,18 @@ async def read_records(
         each._replace(erased_deleted=merged(erased_after_deletion.pop(each.stream, ()))) for each in records
     ]
     return DeletionRecords(_with_archives(records[::-1]), newest, list(timer_removals.values()))
+
+
+async def read_all_records(client: Client, prefixes: tuple[str, ...]) -> list[DeletionRecord]:
+    """What `read_records` has of the streams with these prefixes, in all partitions."""
+    count, found = partition_count(client), list[DeletionRecord]()
+
+    async def read(partition: int) -> None:
+        records = (await read_records(client, partition, count)).records
+        found.extend(each for each in records if each.stream.startswith(prefixes))
+
+    await for_each(range(count), read)
+    return found
 
 
 def clipped(ranges: Ranges, first: int, last: int) -> Ranges:

@@ -1,7 +1,7 @@
 """`allsource users` and `allsource namespaces`: edit the users file and create access tokens.
 
 - `command` defines the subcommands of `users`, and `namespaces` those of `namespaces`.
-- `usage` is `namespaces list`, the only one that asks the nodes.
+- `usage` is `namespaces list`. `contents` finds and erases what the nodes store under a prefix.
 - `edit` changes the file's text, and `grants` converts options to grants (both pure).
 - `files` locates, reads and replaces the file.
 

@@ -5,8 +5,9 @@ from pathlib import Path
 import click
 
 from allsource.cli.config_file import FileFirstCommand, config_argument
-from allsource.cli.options import PREFIX
+from allsource.cli.options import NOTHING_CHANGED, PREFIX, dry_run_option
 from allsource.cli.output import note, to_type
+from allsource.cli.users.contents import check_unused, note_what_stays
 from allsource.cli.users.edit import UsersDocument
 from allsource.cli.users.files import UsersFiles, check_allowed, users_files_of
 from allsource.cli.users.grants import LimitValue
@@ -18,6 +19,11 @@ from allsource.storage.model.stream_names.namespaces import Namespace
 
 _quota_option = click.option(
     "--bytes", "quota", type=LimitValue(QUOTA), help="The quota, such as 10GiB, or `none`."
+)
+_adopt_option = click.option(
+    "--adopt",
+    is_flag=True,
+    help="Take over the streams, groups and retention policies that have a new prefix.",
 )
 
 
@@ -45,8 +51,12 @@ namespaces.add_command(list_)
     help="Its names begin so; repeatable.",
 )
 @_quota_option
-def add(file: Path, name: str, prefixes: tuple[str, ...], quota: int | None) -> int:
-    """Declare a namespace."""
+@_adopt_option
+def add(file: Path, name: str, prefixes: tuple[str, ...], quota: int | None, adopt: bool) -> int:
+    """Declare a namespace.
+
+    If the cluster is running and a prefix is in use, it needs --adopt.
+    """
     place, new = users_files_of(file), Namespace(name, tuple(dict.fromkeys(prefixes)), quota or None)
 
     def added(document: UsersDocument) -> UsersDocument:
@@ -55,6 +65,9 @@ def add(file: Path, name: str, prefixes: tuple[str, ...], quota: int | None) -> 
         check_allowed((*document.namespaces, new))
         return document.with_namespace(new)
 
+    if not adopt:
+        added(place.read())  # its errors come first
+        check_unused(file, new)
     place.change(added)
     _describe(place, new)
     note(f"To add a user: {to_type('users', 'add', file, 'NAME', '--namespace', name)}")
@@ -70,7 +83,16 @@ def add(file: Path, name: str, prefixes: tuple[str, ...], quota: int | None) -> 
     "--remove-prefix", "removed", type=PREFIX, multiple=True, help="A prefix to give up; repeatable."
 )
 @_quota_option
-def set_(file: Path, name: str, added: tuple[str, ...], removed: tuple[str, ...], quota: int | None) -> int:
+@_adopt_option
+def set_(
+    file: Path,
+    name: str,
+    *,
+    added: tuple[str, ...],
+    removed: tuple[str, ...],
+    quota: int | None,
+    adopt: bool,
+) -> int:
     """Change a namespace's prefixes or quota.
 
     The grants of its users follow the prefixes. No event is renamed or deleted.
@@ -92,6 +114,10 @@ def set_(file: Path, name: str, added: tuple[str, ...], removed: tuple[str, ...]
         check_allowed((*[each for each in document.namespaces if each != old], new))
         return document.with_changed_namespace(old, new)
 
+    changed(before := place.read())  # its errors come first
+    old = place.namespace(before, name).prefixes
+    if not adopt and (gained := tuple(each for each in added if not each.startswith(old))):
+        check_unused(file, Namespace(name, gained))
     _describe(place, place.namespace(place.change(changed), name))
     return 0
 
@@ -99,8 +125,12 @@ def set_(file: Path, name: str, added: tuple[str, ...], removed: tuple[str, ...]
 @namespaces.command(cls=FileFirstCommand)
 @config_argument
 @click.argument("name")
-def remove(file: Path, name: str) -> int:
-    """Remove a namespace that no grant names. Its events, groups and retention policies stay."""
+@dry_run_option("what would stay")
+def remove(file: Path, name: str, dry_run: bool) -> int:
+    """Remove a namespace that no grant names.
+
+    It lists the streams, groups and retention policies that stay.
+    """
     place = users_files_of(file)
 
     def removed(document: UsersDocument) -> UsersDocument:
@@ -112,8 +142,13 @@ def remove(file: Path, name: str) -> int:
             )
         return document.without(namespace)
 
+    removed(before := place.read())  # its errors come first
+    note_what_stays(file, place.namespace(before, name))
+    if dry_run:
+        note(NOTHING_CHANGED)
+        return 0
     place.change(removed)
-    note(f"Removed the namespace {name}. Its events stay.")
+    note(f"Removed the namespace {name}.")
     return 0
 
 

@@ -171,7 +171,8 @@ class Model:
             event = self.events.get(key)
             return event is not None and (event.erased > was_erased or is_gone(event))
 
-        return [one for one in self.live() if any(has_changed(*each) for each in one.folded)]
+        with_data = (one for one in self.live() if not one.erased)
+        return [one for one in with_data if any(has_changed(*each) for each in one.folded)]
 
     def has_lost_only_snapshots(self, partition: int | None = None) -> bool:
         """Whether readers can tell that only snapshots were deleted, in this partition or in any. They

@@ -38,7 +38,8 @@ EVERY_STEP = parse("""
     schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); run_schedule();
     take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2', False, False);
     apply_to_new_machines(); undo_deletion('order-4', 'delete', False); undo_prefix('log-', True);
-    erase_a_copied_event('order-1'); stop_at_a_gap('order-1'); measure_namespaces()
+    erase_a_copied_event('order-1'); stop_at_a_gap('order-1'); erase_namespace('logs');
+    measure_namespaces()
 """)
 
 

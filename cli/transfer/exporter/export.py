@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import click
 import msgspec
 
+from allsource.cli.by_namespace import namespace_of, namespace_option, warn_of_left_out
 from allsource.cli.file_locks import lock, locked_directory
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX, TAG, NewPath, start_of
@@ -102,6 +103,7 @@ _STANDARD_OUTPUT = Path("/dev/stdout")
 @click.option(
     "--prefix", type=PREFIX, multiple=True, help="Only events of streams with this prefix; repeatable."
 )
+@namespace_option("Only events of the streams of this namespace.")
 @click.option("--tag", type=TAG, help="Only events of the streams with this {tag}.")
 @type_options
 @click.option(
@@ -113,8 +115,10 @@ _STANDARD_OUTPUT = Path("/dev/stdout")
 def export(
     target: Target,
     file: Path,
+    *,
     form: str,
     prefix: tuple[str, ...],
+    namespace: str | None,
     tag: str | None,
     types: tuple[str, ...],
     not_types: tuple[str, ...],
@@ -136,7 +140,10 @@ def export(
     `parquet`. The deletions are in FILE.deletions.parquet. Timers are left out.
     """
     _check_destination(file, form)
-    selection = selection_of(None, tag, None, prefix or None, types, not_types)
+    if namespace is not None and (prefix or tag is not None):
+        raise click.UsageError("--namespace cannot be combined with --prefix or --tag")
+    prefixes = prefix if namespace is None else namespace_of(target, namespace).stream_prefixes
+    selection = selection_of(None, tag, None, prefixes or None, types, not_types)
     given = {"prefix": selection.prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
     filters = {name: value for name, value in given.items() if value}
     path = _STANDARD_OUTPUT if str(file) == "-" else file
@@ -148,6 +155,8 @@ def export(
         )
     outcome = "The export is incomplete" + ("" if str(file) == "-" else ", and the same command resumes it")
     try:
+        if prefix and not target.database:
+            run_loop(_warn_of_left_out(target, prefix))
         with OutputDisk(path).explained(outcome):
             run_loop(command.run_parquet(target, file) if form == "parquet" else command.run(target, file))
     except HistoryChanged as error:
@@ -173,6 +182,11 @@ def export(
         output_name = output_name if form == "jsonl" else str(deletions_path(file))
         note(f"deletions of {pluralize(len(command.deleted_from), 'stream')} exported to {output_name}")
     return 0
+
+
+async def _warn_of_left_out(target: Target, prefixes: tuple[str, ...]) -> None:
+    async with target.connect() as client:
+        await warn_of_left_out(client, prefixes)
 
 
 def deletions_path(directory: Path) -> Path:

@@ -3,132 +3,32 @@
 import asyncio
 import json
 import sqlite3
-from contextlib import asynccontextmanager, closing, suppress
-from datetime import timedelta
+from contextlib import closing
 from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
-import structlog
 
-from allsource import Client, NewEvent, SqliteTable, Timer, open_repository
-from allsource.cli.app import run
-from allsource.cli.control.cluster import write_config
-from allsource.cli.deletion import receipt as command
+from allsource import NewEvent, SqliteTable, open_repository
 from allsource.client import AccessDenied, ErasureIncomplete, InvalidRequest
 from allsource.client.client import read_receipt
 from allsource.cluster.protocol.requests import ReadReceipt
 from allsource.common import label_erasure
-from allsource.config.load import load_settings
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.queries import find_read
 from allsource.storage.model.reads.finding import Found
+from tests.cli.deletion.teams import ALL, CRM, CRMS, LABELS, SHOP, SHOPS
 from tests.client.consuming.members import running
-from tests.node.users import listed, token_of, write_users
-from tests.support.nodes import Nodes
+from tests.node.users import token_of
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
-
-SHOPS, CRMS = "q8Zr1Lw5Xc7Vb3Nm", "k4Hd9Ty2Ue6Pa0Sg"
-"""The data of each team."""
-LABELS = ["customer:7"]
-ALL = ["read", "append", "consume", "delete"]
-SHOP, CRM = ({"roles": ALL, "namespace": name} for name in ("shop", "crm"))
-USERS = {
-    "shop": [SHOP],
-    "crm": [CRM],
-    "curious": [SHOP, {"roles": ["read"]}],
-    "blind": [{"roles": ["delete"], "namespace": "shop"}, {"roles": ["read"], "namespace": "crm"}],
-    "reports": [{"roles": ["consume"], "groups": ["crm-reports"]}, {"roles": ["read"]}],
-}
-
-
-class Teams(Nodes):
-    """A cluster with the namespaces `shop` and `crm`."""
-
-    def __init__(self, directory, capsys, size, users):
-        namespaces = [{"namespace": name, "prefixes": [f"{name}-"]} for name in ("shop", "crm")]
-        entries = [listed(name, []) | {"grants": grants} for name, grants in users.items()]
-        file = write_users(directory / "users.yaml", *namespaces, *entries)
-        self.config = write_config(
-            directory,
-            [f"n{n + 1}" for n in range(size)],
-            auth={"users_file": str(file), "anonymous": "allow"},
-            cluster_name="teams",
-            secret="a cluster secret",
-            client_secret="a client secret",
-            partitions=2,
-            suspicion_timeout="3s",
-        )
-        super().__init__(load_settings(self.config))
-        self.directory, self._capsys, node = directory, capsys, self.settings.node("n1")
-        self.address, self.url = f"{node.host}:{node.port}", f"http://{node.host}:{node.http_port}"
-
-    def client_of(self, user):
-        return Client(self.address, secret=token_of(user).text, timeout_s=DEADLINE_S)
-
-    async def run(self, user, *words):
-        """The exit status and the output of a command. A team has only its token and an address."""
-        target = ["--config", self.config]
-        if user != "operator":
-            (token := self.directory / f"{user}.token").touch(0o600)
-            token.write_text(token_of(user).text)
-            target = ["--node", self.address, "--secret-file", token]
-        self._capsys.readouterr()
-        status = await asyncio.to_thread(run, [*map(str, (*words, *target, "--timeout", DEADLINE_S))])
-        output = self._capsys.readouterr()
-        assert output.out, output.err
-        return status, output.out
-
-    async def receipt(self, user, *words):
-        status, output = await self.run(user, *(words or ["receipt"]), "--json")
-        receipt = json.loads(output).get("receipt") or json.loads(output)
-        assert (status == 0) == receipt["complete"]
-        return receipt
-
-    async def erase(self, user):
-        return await self.receipt(user, "erase", "--label", *LABELS, "--yes", "--wait")
-
-    def hold(self, data):
-        """Whether the nodes' files have it."""
-        for path in [path for path in self.directory.glob("n*/**/*") if path.is_file()]:
-            with suppress(FileNotFoundError):
-                if data.encode() in path.read_bytes():
-                    return True
-        return False
-
-
-@pytest.fixture
-def opened(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("allsource.cli.loop._until_signal", lambda main, received: main)  # in a thread
-    monkeypatch.setattr(command, "POLL_S", 0.05)
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-
-    @asynccontextmanager
-    async def opened(size=1, **users):
-        teams = Teams(tmp_path, capsys, size, USERS | users)
-        try:
-            await teams.start()
-            await teams.settled()
-            async with teams.client() as client:
-                for stream, data in (("shop-1", SHOPS), ("{shop-7}/cart", SHOPS), ("crm-1", CRMS)):
-                    await client.append(stream, NewEvent.json("T", data), labels=LABELS, timers=timer(data))
-            yield teams
-        finally:
-            await teams.stop()
-
-    return opened
 
 
 @pytest.fixture
 async def teams(opened):
     async with opened() as teams:
         yield teams
-
-
-def timer(data):
-    return [Timer("due", timedelta(days=1), NewEvent.json("Due", data))]
 
 
 def remaining(receipt):

@@ -7,12 +7,9 @@ import pytest
 from allsource.cli.app import run
 from allsource.node.admission.file import read_users
 from allsource.node.admission.users import User
+from tests.support.nodes import free_ports
 
 HEAD = "cluster_name: shop\nsecret: long enough\n"
-NODES = "nodes:\n" + "".join(
-    f"  - {{id: n{number}, host: 127.0.0.1, port: {7000 + number}, http_port: {8000 + number}}}\n"
-    for number in (1, 2)
-)
 
 
 class Shop:
@@ -22,12 +19,17 @@ class Shop:
         self.file = folder / "cluster.yaml"
         self.folder = folder
         self._capsys = capsys
+        ports = free_ports(4)  # the commands look whether a node is running
+        self._nodes = "nodes:\n" + "".join(
+            f"  - {{id: {node}, host: 127.0.0.1, port: {ports.pop()}, http_port: {ports.pop()}}}\n"
+            for node in ("n1", "n2")
+        )
         self.name("users.yaml")
 
     def name(self, users_file: str) -> None:
         """Set the path of the users file."""
         auth = f"auth: {{users_file: '{users_file}'}}\n" if users_file else ""
-        self.file.write_text(f"{HEAD}{auth}{NODES}")
+        self.file.write_text(f"{HEAD}{auth}{self._nodes}")
 
     def users(self, command: str, *arguments: str, status: int = 0) -> tuple[str, str]:
         """The standard output and standard error of `allsource users COMMAND FILE ...`."""

@@ -16,7 +16,6 @@ from allsource.storage.model.stream_names.groups import CREATED, PARKED, parked_
 from allsource.testing.node import MemoryNode
 from tests.cli.users.shop import Shop
 from tests.node.users import grant, listed, token_of, write_users
-from tests.support.nodes import free_ports
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
@@ -133,8 +132,6 @@ def test_a_provisional_size_is_marked(ask):
 
 def test_without_a_node_it_shows_what_the_file_declares(tmp_path: Path, capsys):
     shop = Shop(tmp_path, capsys)
-    ports = free_ports(4)
-    shop.file.write_text(re.sub(r"(?<=port: )\d+", lambda _: str(ports.pop()), shop.file.read_text()))
     shop.run("namespaces", "add", "shop", "--prefix", "shop-", "--bytes", "1GiB")
     table, note = shop.run("namespaces", "list", "--timeout", "50ms")
     assert table.splitlines()[1].split()[:4] == ["shop", "shop-", "?", "1.0G"]

@@ -17,6 +17,7 @@ from allsource.config.load import load_settings
 from allsource.node.admission.grants import NAMES_OF, ROLES
 from allsource.testing.node import MemoryNode
 from tests.examples import README, fenced, page, replaced
+from tests.support.nodes import free_ports
 
 ROOT = README.parent
 TASKS, REFERENCE = page("operating/users"), page("reference/users")
@@ -41,6 +42,8 @@ def shell(lines: str, folder: Path) -> str:
 def test_the_sections_can_be_followed(tmp_path: Path) -> None:
     (tmp_path / "config").mkdir()
     file = Path(shutil.copy(ROOT / "config/three-nodes.yaml", tmp_path / "config"))
+    ports = free_ports(6)  # the commands look whether a node is running
+    file.write_text(re.sub(r"(?<=port: )\d+", lambda _: str(ports.pop()), file.read_text()))
     declared, added, changed, used, *changes = fenced(TASKS, "sh")
     (lines,) = fenced(TASKS, "yaml")
     assert lines in shell(declared, tmp_path)

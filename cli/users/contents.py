@@ -1,0 +1,105 @@
+"""What a cluster stores under a namespace's prefixes: `namespaces add` must not hand it over unasked, and
+`namespaces remove` names it or erases it."""
+
+import asyncio
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from allsource.cli.by_namespace import listed, live_streams
+from allsource.cli.loop import run_loop
+from allsource.cli.output import note
+from allsource.cli.targets import connect
+from allsource.client import AllsourceError, Client
+from allsource.client.group_names import group_names
+from allsource.config.load import load_unfinished
+from allsource.config.server import is_server_file
+from allsource.storage.model.stream_names.namespaces import Namespace
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
+
+_CONNECT_S = 3.0
+
+
+class Contents(NamedTuple):
+    """Sorted names. Of many streams, only the first are listed."""
+
+    streams: list[str]
+    """Those with events or pending timers."""
+    groups: list[str]
+    policies: list[str]
+    """The prefixes of the retention policies."""
+
+    def __str__(self) -> str:
+        kinds = "streams", "groups", "retention policies for"
+        return "".join(
+            f"\n  {kind} {listed(names)}" for kind, names in zip(kinds, self, strict=True) if names
+        )
+
+
+async def _contents(client: Client, namespace: Namespace) -> Contents:
+    prefixes = namespace.stream_prefixes
+    return Contents(
+        sorted(name for name in await live_streams(client, prefixes) if not is_snapshot_stream(name)),
+        [name for name in await group_names(client) if name.startswith(namespace.name_prefixes)],
+        sorted(each.prefix for each in await client.retention() if each.prefix.startswith(prefixes)),
+    )
+
+
+async def _is_listening(host: str, port: int) -> bool:
+    try:
+        async with asyncio.timeout(_CONNECT_S):
+            _, writer = await asyncio.open_connection(host, port)
+    except OSError:
+        return False
+    writer.close()
+    return True
+
+
+def _read(file: Path, namespace: Namespace) -> Contents | None:
+    """None if no node of the config file is running. It reads with the file's client secret, because an
+    operator's token may lack the role `read`."""
+    if is_server_file(file):
+        return None
+    settings = load_unfinished(file)
+
+    async def read() -> Contents | None:
+        # A client would keep trying a stopped cluster until its timeout.
+        if not any(await asyncio.gather(*[_is_listening(node.host, node.port) for node in settings.nodes])):
+            return None
+        async with connect(settings) as client:
+            return await _contents(client, namespace)
+
+    return run_loop(read())
+
+
+def check_unused(file: Path, namespace: Namespace) -> None:
+    """Raise `ClickException` if a running cluster may store something under these prefixes."""
+    prefixes = " or ".join(namespace.prefixes)
+    adopt = f"To give them to the namespace {namespace.name}, pass --adopt"
+    try:
+        contents = _read(file, namespace)
+    except AllsourceError as error:
+        raise click.ClickException(
+            f"nothing was changed, because it is unknown whether names begin with {prefixes}:"
+            f" {error.message}. {adopt} [{error.code}]"
+        ) from None
+    if contents is None:
+        note(f"No node is running. Any stored names that begin with {prefixes} go to {namespace.name}.")
+    elif any(contents):
+        raise click.ClickException(
+            f"nothing was changed, because names begin with {prefixes} already:{contents}\n{adopt}. If"
+            " they are an earlier team's, choose another prefix"
+        )
+
+
+def note_what_stays(file: Path, namespace: Namespace) -> None:
+    """Say what is stored under prefixes that a namespace gives up."""
+    try:
+        contents, reason = _read(file, namespace), "no node is running"
+    except AllsourceError as error:
+        contents, reason = None, error.message
+    if contents is None:
+        note(f"Any streams, groups and retention policies stay. They cannot be listed: {reason}")
+    elif any(contents):
+        note(f"These stay, in no namespace:{contents}")
