@@ -23,7 +23,9 @@ from allsource.storage.model.deletion.deletions import (
     timer_barrier,
     timer_erasure,
 )
+from allsource.storage.model.deletion.erasure_receipt import namespaces_text
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
+from allsource.storage.model.deletion.label_erasures import within_mark
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -138,6 +140,7 @@ async def erase_by_label(
     set_with: SetWith,
     dry_run: bool,
     append: Append,
+    prefixes: tuple[str, ...] = (),
 ) -> LabelErasure:
     """Erase the events that `first` finds, one stream at a time, and cancel those of the pending `timers`
     that have its labels or belong to the events' appends. `append` is for `record_erasure`.
@@ -145,11 +148,11 @@ async def erase_by_label(
     Nothing is erased until the search is complete and the user is known to have the grant for each stream.
     An erased event has no labels, so a repeated call finds exactly what an interrupted one has left.
     Raises `ErasureIncomplete` at the end if the user's grants did not cover the search. For a namespace's
-    user, only what it may delete is searched (rule 149).
+    user, only what it may delete is searched (rule 149). With `prefixes`, only their streams are.
     """
     cancelled = _Timers(first.labels)
     await cancelled.add_labelled(timers)
-    versions, is_restricted, scope = await _versions_found(first, partition_count, fetch)
+    versions, is_restricted, scope = await _versions_found(first, partition_count, fetch, prefixes)
     namespaces = scope.namespaces if scope else ()
     planned = {stream: len(versions[stream]) for stream in sorted(versions)}
     await cancelled.add_unlabelled(planned, set_with)
@@ -180,7 +183,7 @@ async def erase_by_label(
     try:
         if pending:
             await for_each(pending, cancel_timers)
-            again = await _versions_found(first, partition_count, fetch)  # some may have fired
+            again = await _versions_found(first, partition_count, fetch, prefixes)  # some may have fired
             versions = again.versions
             is_restricted |= again.is_restricted or again.scope != scope
         await for_each(sorted(versions), erase_stream)
@@ -190,7 +193,7 @@ async def erase_by_label(
         if not removals.possible_changes:
             raise
         raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
-    await record_erasure(append)
+    await record_erasure(append, prefixes)
     done = LabelErasure(dict(sorted(erased.items())), False, pending.total(), namespaces)
     may_delete = await erase_ended_timers(remove, partition_count)
     check_complete(done, may_read_all=not is_restricted, may_delete=may_delete)
@@ -218,14 +221,17 @@ def check_complete(done: LabelErasure, *, may_read_all: bool = True, may_delete:
     )
 
 
-async def record_erasure(append: Append) -> None:
+async def record_erasure(append: Append, prefixes: tuple[str, ...] = ()) -> None:
     """Record the time of an erasure by label. It has not found the events that were deleted by then,
     and an export or a read model may still have them. Raises `OutcomeUnknown`."""
 
     async def move(time_us: int) -> None:
-        mark = Mark(LABEL_ERASURE_MARK, time_us, 0)
-        with suppress(AccessDenied):  # the user may delete nothing
-            await append(AppendRequest((), marks=(mark,), partition=0, timestamp_us=UNDATED_US))
+        names = LABEL_ERASURE_MARK, *dict.fromkeys(map(within_mark, prefixes))
+        for count in dict.fromkeys((len(names), 1)):  # a node of 0.13 may allow only the first
+            marks = tuple(Mark(name, time_us, 0) for name in names[:count])
+            with suppress(AccessDenied):  # the user may delete nothing
+                await append(AppendRequest((), marks=marks, partition=0, timestamp_us=UNDATED_US))
+                return
 
     time_us = time.time_ns() // 1000
     try:
@@ -285,15 +291,25 @@ def _is_within(scope: ErasureScope | None, stream: str) -> bool:
     return scope is None or scope.covers(stream)
 
 
-async def _versions_found(first: FindEvents, partition_count: int, fetch: Fetch) -> _Erasable:
+async def _versions_found(
+    first: FindEvents, partition_count: int, fetch: Fetch, prefixes: tuple[str, ...]
+) -> _Erasable:
     merge = MergedFind(first, partition_count, PAGE_EVENTS)
     versions: dict[str, list[int]] = {}
     while merge.questions():
         for event in await next_events(merge, fetch):
             versions.setdefault(event.stream, []).append(event.version)
     scope = merge.erasable.pop() if len(merge.erasable) == 1 else None
+    is_restricted = merge.is_restricted and scope is None
+    if prefixes:
+        granted, scope = scope, ErasureScope((), (), prefixes)
+        if granted and not granted.includes(scope):
+            namespaces = namespaces_text(granted.namespaces)
+            raise AccessDenied(
+                f"this user erases only within {namespaces}; name no other prefix", role="delete"
+            )
     within = {stream: some for stream, some in versions.items() if _is_within(scope, stream)}
-    return _Erasable(within, merge.is_restricted and scope is None, scope)
+    return _Erasable(within, is_restricted, scope)
 
 
 async def _ranges_of(versions: list[int]) -> Ranges:

@@ -21,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from allsource.cluster.protocol.requests import StreamPage
+from allsource.config.version import VERSION
 from allsource.node.admission.users import Users
 from allsource.node.cut import CutParticipant
 from allsource.node.reconcile.reconciler import NEWEST, map_in
@@ -40,6 +41,7 @@ from allsource.storage.files.checkpoint import (
 from allsource.storage.files.directory import CHECKPOINTS, INCOMING, UNFINISHED
 from allsource.storage.files.durable import explained, write_durably
 from allsource.storage.interface import Storage
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.errors import (
     AllsourceError,
     CheckpointsUnsupported,
@@ -203,11 +205,13 @@ class ScavengeControl:
         self._member = member
         self._checkpoints = checkpoints
 
-    async def start(self, covers: int = 0, within: str = "") -> dict[str, Any]:
+    async def start(
+        self, covers: int = 0, within: str = "", scope: ErasureScope | None = None
+    ) -> dict[str, Any]:
         """Request a scavenge, and return the report with the number `prepared`. `covers` is the lowest such
-        number of all nodes (rule 143)."""
+        number of all nodes (rule 143). `scope` is needed if no user has the one of `within`."""
         member = self._serving()
-        scopes = {user.erasure_scope for user in self._users()} if within else ()
+        scopes = {scope, *(user.erasure_scope for user in self._users())} if within else ()
         scope = next((each for each in scopes if each and each.key == within), None)
         if within and scope is None:
             raise InvalidRequest("this node's users file differs: no user has these grants")
@@ -245,7 +249,7 @@ class ScavengeControl:
             {"name": name, "path": path, "covers": covers}
             for name, path, covers in (*copies, *[("", str(path), 0) for path in others])
         ]
-        return {"node": self._node_id, **report, "checkpoints": holding}
+        return {"node": self._node_id, "release": VERSION, **report, "checkpoints": holding}
 
     def _serving(self) -> ServingNode:
         member = self._member()

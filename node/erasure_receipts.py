@@ -2,7 +2,7 @@
 
 The node asks its peers with the cluster secret, and reads the groups' records itself. So the user needs
 only the role `delete`. The scavenges of namespaces' users are requested and confirmed apart from each
-other (rule 150): `within` is the key of the user's `ErasureScope`, or empty for the whole store.
+other (rule 150): `within` is the key of the receipt's `ErasureScope`, or empty for the whole store.
 """
 
 import asyncio
@@ -31,8 +31,10 @@ from allsource.cluster.sockets.long_requests import while_alive
 from allsource.common.receipts.deleted_labels import is_confirmation
 from allsource.common.receipts.issuing import issue
 from allsource.common.receipts.read_models import Audience
+from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.users import User, Users
 from allsource.node.checkpoints import ScavengeControl
+from allsource.node.namespaces.receipts import new_receipt, stored_receipt
 from allsource.node.peer_requests import PeerRequests
 from allsource.node.reconcile.reconciler import NEWEST, map_in
 from allsource.node.replica.member import ServingNode
@@ -48,8 +50,10 @@ from allsource.storage.model.deletion.erasure_receipt import (
     not_scavenged,
     with_erased_timers,
 )
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
+    AccessDenied,
     AllsourceError,
     InvalidRequest,
     MarkRefused,
@@ -60,6 +64,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.partition import CONTROL_STREAM
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.queries import marks_alone
+from allsource.storage.model.stream_names.prefixes import limiting_prefixes
 from allsource.storage.model.times import rfc3339
 
 _PATH = "/v1/scavenge"
@@ -126,17 +131,7 @@ class ErasureReceipts:
         outcome: ErasureReceipt | AllsourceError
         try:
             async with asyncio.timeout(timeout_s):
-                reads = GroupReads(self._ask, self._serving().placement.reconciler.map.partitions)
-                outcome = await issue(
-                    reads,
-                    request.receipt_id,
-                    request.destroyed,
-                    partial(self._files, user, request, timeout_s),
-                    self._move_mark,
-                    unseen=self._unseen,
-                    audience=_audience(user, self._users()),
-                    namespaces=self._users().namespaces,
-                )
+                outcome = await self._issue(user, request, timeout_s)
         except TimeoutError:
             outcome = Overloaded("the receipt was not ready within the timeout; ask again, or allow more")
         except AllsourceError as error:
@@ -144,6 +139,38 @@ class ErasureReceipts:
         except Exception as error:
             outcome = self._on_fault(error)
         reply(outcome)
+
+    async def _issue(self, user: User, request: ReadReceipt, timeout_s: float) -> ErasureReceipt:
+        reads = GroupReads(self._ask, self._serving().placement.reconciler.map.partitions)
+        covered = ReceiptId.parse(request.receipt_id) if request.receipt_id else None
+        scope, barrier_us = _asked_scope(user, request.prefixes, self._users()), 0
+        if scope is not None and covered is None and await self._are_all_upgraded(timeout_s):
+            covered = await new_receipt(reads, scope, self._ask)
+        if covered is not None and covered.alias:
+            stored = await stored_receipt(reads, covered)
+            if scope is not None and not scope.includes(stored.scope):
+                problem = (
+                    f"receipt {covered} covers streams outside this user's namespaces or the given prefixes"
+                )
+                raise AccessDenied(f"{problem}; ask for a new one", role="delete")
+            covered, scope, barrier_us = stored
+        receipt = await issue(
+            reads,
+            covered,
+            request.destroyed,
+            partial(self._files, user, scope, request, timeout_s),
+            self._move_mark,
+            unseen=self._unseen,
+            audience=scope and audience_of(user, scope, self._users()),
+        )
+        return receipt._replace(barrier_us=barrier_us)
+
+    async def _are_all_upgraded(self, timeout_s: float) -> bool:
+        """A client may ask any node about a receipt, and one of 0.13 knows no alias."""
+        nodes = [member.id for member in self._serving().placement.reconciler.map.members]
+        wait_s = _REPORT_SHARE * timeout_s / 2
+        reports = await asyncio.gather(*[self._report(node, "", wait_s) for node in nodes])
+        return all(isinstance(report, _NoReport) or "release" in report for report in reports)
 
     def _serving(self) -> ServingNode:
         if (member := self._member()) is None:
@@ -158,9 +185,14 @@ class ErasureReceipts:
         await self._ask(marks_alone(0, [mark], partitions), AppendResult)
 
     async def _files(
-        self, user: User, request: ReadReceipt, timeout_s: float, covered: ReceiptId
+        self,
+        user: User,
+        scope: ErasureScope | None,
+        request: ReadReceipt,
+        timeout_s: float,
+        covered: ReceiptId,
     ) -> list[DataCopy]:
-        within = user.erasure_scope.key if user.erasure_scope else ""
+        within = scope.key if scope else ""
         now = self._serving().placement.reconciler.map
         with suppress(NotFound):
             now = map_in(await self._ask(NEWEST))
@@ -172,7 +204,7 @@ class ErasureReceipts:
         )
         is_needed = any(isinstance(each, dict) and each["covers"] < covered.deletions for each in reports)
         if request.starts and is_needed and not self._is_starting(within):
-            self._starting[within] = self._keep(asyncio.create_task(self._start_scavenge(nodes, within)))
+            self._starting[within] = self._keep(asyncio.create_task(self._start_scavenge(nodes, scope)))
         is_starting = was_starting or self._is_starting(within)
         replicas, checkpoints = list[DataCopy](), list[DataCopy]()
         for node, report in zip(nodes, reports, strict=True):
@@ -193,14 +225,19 @@ class ErasureReceipts:
     def _is_starting(self, within: str) -> bool:
         return within in self._starting and not self._starting[within].done()
 
-    async def _start_scavenge(self, nodes: Sequence[str], within: str) -> None:
+    async def _start_scavenge(self, nodes: Sequence[str], scope: ErasureScope | None) -> None:
         """Send the two requests of a scavenge that confirms erasures (rule 143). A node that is down leads
         no partition, so it has nothing to prepare."""
+        within = scope.key if scope else ""
         refusals = self._refusals[within] = {}
+        # A node finds a user's scope by its key, and one of 0.13 accepts no other.
+        named: Report = {}
+        if scope is not None and all(user.erasure_scope != scope for user in self._users()):
+            named["scope"] = {"streams": scope.streams, "prefixes": scope.prefixes}
 
         async def start(node: str, body: Report) -> int:
             try:
-                return int((await self._send(node, within, body)).get("prepared", 0))
+                return int((await self._send(node, within, body | named)).get("prepared", 0))
             except _NoReport as refusal:
                 refusals[node] = refusal
                 return 0
@@ -228,6 +265,8 @@ class ErasureReceipts:
         path = f"{_PATH}?within={within}" if within and body is None else _PATH
         body = {**body, "within": within} if within and body is not None else body
         if node == self._node_id:
+            if body and "scope" in body:
+                body["scope"] = ErasureScope((), **body["scope"])
             try:
                 return await (
                     self._scavenging.report(within) if body is None else self._scavenging.start(**body)
@@ -285,19 +324,34 @@ class ErasureReceipts:
         )
 
 
-def _audience(user: User, users: Users) -> Audience | None:
-    """None if the user's receipts cover the whole store."""
-    if (scope := user.erasure_scope) is None:
-        return None
+def _asked_scope(user: User, prefixes: tuple[str, ...], users: Users) -> ErasureScope | None:
+    """That of these prefixes, or else the user's. None for the whole store."""
+    if not prefixes:
+        return user.erasure_scope
+    prefixes = limiting_prefixes(prefixes)
+    if not user.is_superuser:
+        for prefix in filterfalse(user.rights.delete_streams.covers_all, prefixes):
+            raise denied(user, MissingGrant("delete", "all streams that begin with", prefix))
+    owned = [
+        each for each in users.namespaces if all(one.startswith(prefixes) for one in each.stream_prefixes)
+    ]
+    return ErasureScope(tuple(sorted(each.name for each in owned)), (), prefixes)
+
+
+def audience_of(user: User, scope: ErasureScope, users: Users) -> Audience:
+    """Which groups concern the scope, and which of them the user may not know by name."""
     readers = [each.rights.consume for each in users if scope.overlaps(each.rights.read_streams.beginnings)]
 
     def is_foreign(group: str) -> bool:
         owner = users.namespaces.owning(group)
-        return not (owner is None or owner.name in scope.namespaces or user.rights.consume.covers(group))
+        return not (owner is None or owner.name in scope.namespaces)
+
+    def is_hidden(group: str) -> bool:
+        return user.is_in_namespace and is_foreign(group) and not user.rights.consume.covers(group)
 
     return Audience(
         scope,
-        is_foreign,
+        is_hidden,
         lambda group: not is_foreign(group) or any(each.covers(group) for each in readers),
     )
 
@@ -326,7 +380,9 @@ def _replicas_of(
     if report["problems"]:
         return DataCopy(_REPLICAS, node, "; ".join(report["problems"]), _solve(node))
     if total := report["erased_timers"]:  # the user may not have the right to see their streams
-        names = ", ".join(report.get("first_erased_timers", ()) if user.reads_erasure_scope else ())
+        may_read = user.is_superuser or user.rights.read_streams.covers_all()
+        may_read = may_read or bool(user.erasure_scope and user.reads_erasure_scope)
+        names = ", ".join(report.get("first_erased_timers", ()) if may_read else ())
         return with_erased_timers(_REPLICAS, node, total, names or f"the log of {node} has their names")
     return not_scavenged(_REPLICAS, node)
 

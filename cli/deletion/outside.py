@@ -41,9 +41,10 @@ class NamedCopies:
 
     async def added_to(self, receipt: ErasureReceipt, client: Client) -> ErasureReceipt:
         """The receipt with a copy for each name."""
-        (deletions, until_us, _), view = ReceiptId.parse(receipt.receipt_id), await client.cluster()
+        (deletions, until_us, _, _), view = ReceiptId.parse(receipt.receipt_id), await client.cluster()
         store = view["cluster_id"], view["founding_id"]
-        copies = [await asyncio.to_thread(_in_backups, each, store, until_us) for each in self._archives]
+        backup_us = max(until_us, receipt.barrier_us)
+        copies = [await asyncio.to_thread(_in_backups, each, store, backup_us) for each in self._archives]
         copies += [await _in_checkpoint(each, view["founding_id"], deletions) for each in self._checkpoints]
         copies += [await _in_export(each, client, until_us) for each in self._exports]
         return receipt._replace(copies=(*receipt.copies, *copies))

@@ -56,6 +56,7 @@ from allsource.storage.model.requests import Rows
 from allsource.storage.model.requests import StatsPage as StatsPage
 from allsource.storage.model.requests import StreamsPage as StreamsPage
 from allsource.storage.model.requests import TimersPage as TimersPage
+from allsource.storage.model.stream_names.prefixes import Prefixes
 
 
 class GroupHeartbeat(NamedTuple):
@@ -106,12 +107,14 @@ class ReadReceipt(NamedTuple):
     """Read the receipt with this id, or a new one for all erasures so far.
 
     With `starts`, a scavenge begins unless one has confirmed them. `destroyed` names removed data
-    directories that no longer exist, and read models as the steps of a receipt name them.
+    directories that no longer exist, and read models as the steps of a receipt name them. `prefixes`
+    limit the receipt and its scavenge to their streams, as a namespace does for its users (rule 159).
     """
 
     receipt_id: str = ""
     starts: bool = False
     destroyed: Annotated[tuple[str, ...], Meta(max_length=1000)] = ()
+    prefixes: Prefixes = ()
 
 
 @dataclass(slots=True, frozen=True)

@@ -13,19 +13,13 @@ from allsource.common.groups.gaps import Gaps
 from allsource.storage.groups.group_records import GroupReader, read_definition
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
-from allsource.storage.model.deletion.label_erasures import (
-    EVERYWHERE_MARK,
-    LIMITED_MARK,
-    RecordTimes,
-    namespace_mark,
-)
+from allsource.storage.model.deletion.label_erasures import LabelErasureTimes, RecordTimes
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, MarkRefused, NotFound
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.reads.gaps import Removal
 from allsource.storage.model.stream_names.group_filter import EVERYTHING
 from allsource.storage.model.stream_names.groups import emptied_mark
-from allsource.storage.model.stream_names.namespaces import Namespaces
 
 RECORDS_MAX = 200_000
 """How many deletion records a receipt examines, in all partitions. Older ones may have deleted anything."""
@@ -61,25 +55,20 @@ class DeletedLabels:
         partition_count: int,
         until_us: int,
         scope: ErasureScope | None,
-        namespaces: Namespaces,
     ) -> None:
         self._store, self._count, self._until_us = store, partition_count, until_us
-        self._scope, self._namespaces = scope, namespaces
-        self._everywhere_us = self._limited_us = 0
+        self._scope = scope
         self.newest_us = 0
         """The time of the last erasure by label that concerns the scope, or 0."""
-        self._times: dict[str, int] = {}
+        self._times = LabelErasureTimes(0, self._time_in)
         self._records: dict[int, _Records] = {}
 
     async def load(self) -> None:
         """Read the times of the erasures."""
-        self.newest_us = self._everywhere_us = newest_us = await self._time_in(LABEL_ERASURE_MARK)
-        self._limited_us = newest_us and await self._time_in(LIMITED_MARK)
-        if newest_us and self._limited_us >= newest_us:
-            self._everywhere_us = await self._time_in(EVERYWHERE_MARK)
-        if newest_us and self._scope is not None:
-            own = [await self._time_in(namespace_mark(name)) for name in self._scope.namespaces]
-            self.newest_us = max(self._everywhere_us, *own)
+        self.newest_us = await self._time_in(LABEL_ERASURE_MARK)
+        self._times = LabelErasureTimes(self.newest_us, self._time_in)
+        if self._scope is not None:
+            self.newest_us = await self._times.within(self._scope.names)
 
     def confirmation(self, group: str) -> str:
         """The name with which a user confirms a read model."""
@@ -126,15 +115,10 @@ class DeletedLabels:
         return [name] if self._scope is None else [name, f"{name}/{self._scope.key}"]
 
     async def _time_in(self, mark: str) -> int:
-        if mark not in self._times:
-            self._times[mark] = (await self._store.read_mark(0, mark)).position
-        return self._times[mark]
+        return (await self._store.read_mark(0, mark)).position
 
     async def _last_erasure_of(self, stream: str) -> int:
-        """A namespace's user can also have grants on streams of no namespace."""
-        owner = self._namespaces.owning(stream)
-        limited_us = self._limited_us if owner is None else await self._time_in(namespace_mark(owner.name))
-        return min(self.newest_us, max(self._everywhere_us, limited_us))
+        return min(self.newest_us, await self._times.within([stream]))
 
     async def _records_in(self, partition: int) -> _Records:
         if partition not in self._records:

@@ -11,23 +11,22 @@ from allsource.storage.model.deletion.erasure_receipt import (
     DataCopy,
     ErasureReceipt,
     ReceiptId,
+    of_another_store,
     store_digest,
 )
-from allsource.storage.model.errors import InvalidRequest, NotFound
+from allsource.storage.model.errors import NotFound
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespaces
 
 
 async def issue(
     store: ReceiptStore,
-    receipt_id: str,
+    covered: ReceiptId | None,
     destroyed: Sequence[str],
     files: Callable[[ReceiptId], Awaitable[Sequence[DataCopy]]],
     move_mark: MoveMark,
     *,
     unseen: Sequence[str] = (),
     audience: Audience | None = None,
-    namespaces: Namespaces = NO_NAMESPACES,
 ) -> ErasureReceipt:
     """The receipt with this id, or a new one. `files` reports on the store's own files, and `unseen` are
     the copies of them that it cannot see. It first records the confirmations of read models in
@@ -35,15 +34,12 @@ async def issue(
     newest = await asyncio.gather(*[_newest_record(store, p) for p in range(store.partition_count)])
     versions, times_us = zip(*newest, strict=True)
     now = ReceiptId(sum(versions), max(times_us), store_digest(await store.founding_id()))
-    covered = ReceiptId.parse(receipt_id) if receipt_id else now
+    covered = covered or now
     if covered.store != now.store or covered.deletions > now.deletions:
-        raise InvalidRequest(
-            f"receipt {covered} is of another store, or a restore has undone its erasure; erase the data"
-            " in this store"
-        )
+        raise of_another_store(covered)
     partitions = [partition for partition, version in enumerate(versions) if version]
     groups, scope = await groups_for(store, audience), audience.scope if audience else None
-    labels = DeletedLabels(store, store.partition_count, covered.until_us, scope, namespaces)
+    labels = DeletedLabels(store, store.partition_count, covered.until_us, scope)
     await labels.load()
     own = [group for group in groups if not (audience and audience.is_foreign(group))]
     for name in filter(is_confirmation, destroyed):

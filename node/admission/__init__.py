@@ -5,11 +5,12 @@
 * `users`: users with their tokens, certificates, grants and limits.
 * `authorization`: decides whether a user may make a request.
 * `redaction`: removes from a response what the user may not see.
+* `label_marks`: records and shows the times of erasures by label, each within its streams.
 * `accounts`: enforces the limits on this node.
 * `file`: parses and validates the users file.
 * `watcher`: reloads the users file when it changes.
 
-All but `pipeline` and the last two are pure.
+All but `pipeline`, `label_marks` and the last two are pure.
 
 The node that the client reached decides; requests forwarded by peers are trusted.
 

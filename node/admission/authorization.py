@@ -44,6 +44,7 @@ from allsource.storage.model.appends.append import deletion_in
 from allsource.storage.model.appends.append_fields import Grant, options_in
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import ERASURE_MARKS, LABEL_ERASURE_MARK
+from allsource.storage.model.deletion.label_erasures import WITHIN
 from allsource.storage.model.errors import AccessDenied, Corrupt, InvalidRequest
 from allsource.storage.model.partition import (
     DELETIONS,
@@ -107,6 +108,17 @@ def scoped(user: User, request: FindEvents) -> FindEvents:
     return request._replace(scope=scope)
 
 
+def is_label_request(request: Request) -> bool:
+    """Whether it reads `LABEL_ERASURE_MARK`, or records an erasure by label and does nothing else."""
+    if type(request) is ReadMark:
+        return request.name == LABEL_ERASURE_MARK and request.partition == 0
+    if not (type(request) is AppendRequest and request.marks):
+        return False
+    first, *others = request.marks
+    is_record = first.name == LABEL_ERASURE_MARK and all(mark.name.startswith(WITHIN) for mark in others)
+    return is_record and request.partition == 0 and not (request.parts or request.timers)
+
+
 def denied(user: User, lack: MissingGrant) -> AccessDenied:
     """The error for a missing grant. It says what an operator would have to grant."""
     problem = f"user {user.name} may not do this: it needs {lack}, which the users file does not grant"
@@ -132,6 +144,8 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
                 return MissingGrant("consume", "group", group)
         elif (lack := _append_to(rights, stream)) is not None:
             return lack
+    if is_label_request(request):  # the node decides what it moves
+        return None if "delete" in rights.roles else MissingGrant("delete")
     if request.marks and request.checks:
         stream = request.checks[0].stream
         marks = [mark for mark in request.marks if not _imports(rights, mark.name, stream)]
@@ -171,6 +185,8 @@ def _append_to(rights: Rights, stream: str) -> MissingGrant | None:
 def _move_mark(rights: Rights, name: str) -> MissingGrant | None:
     if name.startswith(RECEIPT_MARKS) and "admin" not in rights.roles:
         return MissingGrant("admin")
+    if name.startswith(LABEL_ERASURE_MARK):
+        return None if rights.delete_streams.covers_all() else MissingGrant("delete", "all streams")
     if _guards_erasures(rights, name, "delete"):
         return None
     owner = owner_of_mark(name)

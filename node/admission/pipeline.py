@@ -10,7 +10,6 @@ The node that the client reached writes that audit record. It holds the command,
 """
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol
@@ -23,21 +22,23 @@ from allsource.cluster.protocol.requests import (
     ErasureReceipt,
     FindEvents,
     ListStreams,
+    ReadMark,
     ReadReceipt,
     Request,
     Result,
 )
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.authorization import refusal, scoped
+from allsource.node.admission.authorization import is_label_request, refusal, scoped
+from allsource.node.admission.label_marks import serve_label_request
 from allsource.node.admission.redaction import Reply, redacting, with_erasure_scope
 from allsource.node.admission.users import User
 from allsource.node.load.sampler import RequestSampler
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.context import RequestSource
-from allsource.node.requests.internal import Submit
+from allsource.node.requests.faults import OnFault, not_expected
+from allsource.node.requests.internal import Submit, within
 from allsource.storage.model.appends.append import deletion_in
-from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK, Deletion
-from allsource.storage.model.deletion.label_erasures import with_coverage
+from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
@@ -72,8 +73,11 @@ class Admission:
         audit: Audit | None = None,
         sampler: RequestSampler | None = None,
         receipts: Callable[[User, ReadReceipt, int, Reply], None] | None = None,
+        *,
+        on_fault: OnFault = not_expected,
     ) -> None:
-        self._receipts = receipts
+        self._receipts, self._on_fault = receipts, on_fault
+        self._tasks: set[asyncio.Task[None]] = set()
         self._receipt_audit = None if audit is None else _ReceiptAudit(audit)
         self.accounts = accounts or Accounts(lambda name: None, now_us, lambda limit: None)
         self.refused = refused
@@ -114,9 +118,11 @@ class Admission:
                     self.refused(error)
                 reply(error)
                 return
-        if type(request) is AppendRequest and _records_label_erasure(request):
-            marks = with_coverage(request.marks[0], user.erasure_scope, time.time_ns() // 1000)
-            request = request._replace(marks=marks)
+        if is_label_request(request):
+            serving = self._serve_label_request(service, user, request, timeout_ms, reply)
+            self._tasks.add(task := asyncio.create_task(serving))
+            task.add_done_callback(self._tasks.discard)
+            return
         if type(request) is ReadReceipt and self._receipts is not None:
             self._receipts(user, request, timeout_ms, reply)
             return
@@ -127,6 +133,22 @@ class Admission:
         except Exception:  # the port responds, but a deletion may have taken effect
             self.audited(user, origin, request, lambda _: None)(OutcomeUnknown("an internal error"))
             raise
+
+    async def _serve_label_request(
+        self, service: PortService, user: User, request: Request, timeout_ms: int, reply: Reply
+    ) -> None:
+        outcome: Result | AllsourceError
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                outcome = await serve_label_request(within(service.submit, timeout_ms), user, request)
+        except TimeoutError:
+            late = Overloaded if type(request) is ReadMark else OutcomeUnknown
+            outcome = late("partition 0 did not respond within the timeout; it is safe to retry")
+        except AllsourceError as error:
+            outcome = error
+        except Exception as error:
+            outcome = self._on_fault(error)
+        reply(outcome)
 
     def audited(self, user: User, origin: str, request: Request, reply: Reply) -> Reply:
         """Wrap `reply` to audit the outcome, if the request is a deletion or asks for a receipt."""
@@ -258,10 +280,6 @@ class _Queue:
                 turn.set_result(None)
             self._turns.popleft()
         self.share.forget(self)
-
-
-def _records_label_erasure(request: AppendRequest) -> bool:
-    return len(request.marks) == 1 and request.marks[0].name == LABEL_ERASURE_MARK
 
 
 def _audit_deletion(audit: Audit, who: str, address: str, command: Deletion, result: str) -> None:

@@ -19,10 +19,18 @@ from allsource.node.http.responses import respond
 from allsource.node.http.shapes import CheckpointFacts
 from allsource.node.observe.audit import Audit
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.errors import DiskFull, OutcomeUnknown
 
-BODY_BYTES_MAX = 1 << 10
+BODY_BYTES_MAX = 256 << 10
 _WITHIN = "Nodes set it for the receipt of a namespace's user: a digest of the streams that it may delete."
+
+
+class ScavengeScope(msgspec.Struct, forbid_unknown_fields=True):
+    """The streams of a limited receipt, by their names or by prefixes."""
+
+    streams: tuple[str, ...]
+    prefixes: tuple[str, ...]
 
 
 class StartScavenge(msgspec.Struct, forbid_unknown_fields=True):
@@ -33,6 +41,10 @@ class StartScavenge(msgspec.Struct, forbid_unknown_fields=True):
         Meta(ge=0, le=NUMBER_MAX, description="The lowest `prepared` of an earlier request to all nodes."),
     ] = 0
     within: Annotated[str, Meta(description=_WITHIN)] = ""
+    scope: (
+        Annotated[ScavengeScope, Meta(description="Nodes set it if `within` is that of no user.")]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class StoreCopy(TypedDict):
@@ -47,6 +59,7 @@ class ScavengeReport(TypedDict):
     """The state of scavenging on the responding node."""
 
     node: str
+    release: Annotated[str, Meta(description="The version of allsource that it runs.")]
     state: Annotated[str, Meta(extra_json_schema={"enum": ["idle", "waiting", "rewriting", "purging"]})]
     requested: Annotated[int, Meta(description="The id of the newest request; 0 after a restart.")]
     finished: Annotated[int, Meta(description="The requests up to this id have ended.")]
@@ -90,10 +103,16 @@ class ScavengeRoutes:
         body = StartScavenge()
         if request.body_exists:
             body = (await read_body(request, BODY_BYTES_MAX)).decoded(StartScavenge)
+        scope = ErasureScope((), body.scope.streams, body.scope.prefixes) if body.scope else None
         caller_of(request).check_again()
         return respond(
             request,
-            await audited(self.audit, request, "scavenge", self.scavenging.start(body.covers, body.within)),
+            await audited(
+                self.audit,
+                request,
+                "scavenge",
+                self.scavenging.start(body.covers, body.within, scope),
+            ),
             202,
         )
 

@@ -4,6 +4,7 @@ Modules
     counting  runs the count of each local replica (`storage.model.cleanup.namespace_sizes`)
     usage     combines the nodes' reports into sizes and rates
     service   exchanges the reports in heartbeats, and updates the quotas, the status and the metrics
+    receipts  the ids of a namespace's receipts, and what is stored for them
 
 `usage` is pure. The write path enforces the quotas (`node.requests.write.namespace_quota`).
 """

@@ -6,9 +6,17 @@ from functools import partial
 from allsource.cluster.budgets.request_inbox import Batch, RequestInbox
 from allsource.cluster.consensus.messages import Heartbeat, Message
 from allsource.cluster.protocol.frames import ProtocolError
-from allsource.cluster.protocol.requests import AppendRequest, OfferRows, ReadReceipt, ReadRows, Request
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    OfferRows,
+    ReadMark,
+    ReadReceipt,
+    ReadRows,
+    Request,
+)
 from allsource.cluster.transport.server_connection import ServerConnection
 from allsource.node.admission.accounts import Accounts
+from allsource.node.admission.authorization import is_label_request
 from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.redaction import Reply
 from allsource.node.admission.users import WITH_CLIENT_SECRET, User, Users
@@ -20,7 +28,7 @@ from allsource.node.retention.policies import NativeChanges
 from allsource.storage.model.partition import POLICY_STREAM
 
 _FOR_COPIES = frozenset((OfferRows, ReadRows))
-_ALWAYS_ADMITTED = frozenset((ReadReceipt,))
+_ALWAYS_ADMITTED = frozenset((ReadReceipt, ReadMark))
 
 
 class NativeHandler:
@@ -65,7 +73,10 @@ class NativeHandler:
                         sampled = self._sampled(caller, request_id, request)
                 if (
                     service is None
-                    or (type(request) is AppendRequest and system_stream_of(request))
+                    or (
+                        type(request) is AppendRequest
+                        and (system_stream_of(request) or (request.marks and is_label_request(request)))
+                    )
                     or type(request) in (_FOR_COPIES if forwarded else _ALWAYS_ADMITTED)
                 ):
                     reply: Reply = partial(caller.reply, request_id) if sampled is None else sampled

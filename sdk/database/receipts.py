@@ -70,10 +70,11 @@ class Receipts:
         """The receipt. Raises `InvalidRequest`, or the error of a read."""
         if not all(map(is_confirmation, request.destroyed)):
             raise InvalidRequest("a database has no removed data directories")
+        if request.prefixes:
+            raise InvalidRequest("only a cluster limits a receipt to some streams; leave out the prefix")
+        covered = ReceiptId.parse(request.receipt_id) if request.receipt_id else None
         reads, files = GroupReads(self._ask, self._store.partition_count), partial(self._files, request)
-        return await issue(
-            reads, request.receipt_id, request.destroyed, files, self._move_mark, unseen=self._unseen
-        )
+        return await issue(reads, covered, request.destroyed, files, self._move_mark, unseen=self._unseen)
 
     async def _ask(self, read: ReadRequest | DescribeCluster) -> Result:
         loop, (partition, _) = asyncio.get_running_loop(), route_of(read, self._store.partition_count)

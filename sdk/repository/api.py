@@ -112,7 +112,7 @@ from allsource.storage.model.requests import (
     TimersPage,
     total_of,
 )
-from allsource.storage.model.stream_names.prefixes import given_prefix
+from allsource.storage.model.stream_names.prefixes import given_prefix, limiting_prefixes
 from allsource.storage.model.streams import EventStream
 from allsource.storage.model.timers import PendingTimer, Timer
 
@@ -444,7 +444,9 @@ class EventStreamRepository:
         """Remove the data and metadata of these versions, or of all; see `Client.erase`."""
         return await self._remove(deletions.erasure(stream, versions, expected_version), timeout_s)
 
-    async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
+    async def erase_by_label(
+        self, labels: Iterable[str], *, dry_run: bool = False, prefix: str | Iterable[str] | None = None
+    ) -> LabelErasure:
         """Erase all events that have all the `labels`; see `Client.erase_by_label`."""
         return await label_erasure.erase_by_label(
             queries.find_read(labels),
@@ -455,6 +457,7 @@ class EventStreamRepository:
             set_with=self._timers_set_with,
             dry_run=flag("dry_run", dry_run),
             append=self._engine.submit,
+            prefixes=limiting_prefixes(prefix),
         )
 
     async def _remove(self, command: deletions.Deletion, timeout_s: float | None = None) -> AppendResult:

@@ -1,7 +1,8 @@
 """The receipt of an erasure: each known copy of the data, and whether it is clear (rule 142).
 
 A receipt covers all deletion records that existed when it was first issued. Its id says which those are, so
-nothing is stored for it, and it can be asked for again.
+nothing is stored for it, and it can be asked for again. One that is limited to some streams has an alias in
+place of their number, under which the cluster stores what it covers (rule 159).
 """
 
 import re
@@ -10,10 +11,14 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.packing import Natural
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.times import rfc3339
 
 _ID = re.compile(r"([0-9]{1,18})-([0-9]{1,17})-([0-9a-f]{6})")
+
+ALIASES = range(10**17, 10**18)
+"""No store has so many deletion records, and clients of 0.13 accept these numbers in an id."""
 
 UNSEEN = (
     "backups, exports and copied checkpoints that this receipt does not list",
@@ -64,6 +69,9 @@ class ErasureReceipt(NamedTuple):
     """The kinds of copies that the store cannot see."""
     namespaces: tuple[str, ...] = ()
     """For a namespace's user, those that it covers. Empty if it covers the whole store."""
+    barrier_us: Natural = 0
+    """If it is limited to some streams, the time of the newest timer barrier that it covers. That can be
+    later than the time in its id."""
 
     @property
     def is_complete(self) -> bool:
@@ -80,21 +88,32 @@ class ReceiptId(NamedTuple):
     """The timestamp of the newest."""
     store: str
     """See `store_digest`."""
+    alias: int = 0
+    """What the id of a limited receipt shows in place of `deletions`. `parse` returns it in both fields."""
 
     def __str__(self) -> str:
-        return f"{self.deletions}-{self.until_us}-{self.store}"
+        return f"{self.alias or self.deletions}-{self.until_us}-{self.store}"
 
     @classmethod
     def parse(cls, text: object) -> ReceiptId:
         """Raises `InvalidRequest`."""
         if not (match := isinstance(text, str) and _ID.fullmatch(text)):
             raise InvalidRequest("this is not a receipt's id, which looks like 12-1769860800000000-3f1c2a")
-        return cls(int(match[1]), int(match[2]), match[3])
+        number = int(match[1])
+        return cls(number, int(match[2]), match[3], number if number in ALIASES else 0)
 
 
 def store_digest(founding_id: str) -> str:
     """What tells a store's receipts from those of another store, such as a restored cluster."""
     return blake2b(founding_id.encode(), digest_size=3).hexdigest()
+
+
+def of_another_store(receipt: ReceiptId) -> InvalidRequest:
+    """The error for an id that this store has not issued."""
+    return InvalidRequest(
+        f"receipt {receipt} is of another store, or a restore has undone its erasure; erase the data in"
+        " this store"
+    )
 
 
 def not_scavenged(kind: str, name: str) -> DataCopy:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 class ErasureScope(NamedTuple):
     """The namespaces in which a user has the role `delete`, and all streams that it may delete: by their
-    names, or by prefixes. Each field is sorted."""
+    names, or by prefixes. Or the prefixes that a request names. Each field is sorted."""
 
     namespaces: tuple[str, ...]
     streams: tuple[str, ...]
@@ -18,8 +18,17 @@ class ErasureScope(NamedTuple):
 
     def overlaps(self, prefixes: tuple[str, ...]) -> bool:
         """Whether a stream within it can have one of these prefixes."""
-        own = (*self.streams, *self.prefixes)
-        return any(map(self.covers, prefixes)) or any(name.startswith(prefixes) for name in own)
+        return any(map(self.covers, prefixes)) or any(name.startswith(prefixes) for name in self.names)
+
+    def includes(self, other: ErasureScope) -> bool:
+        """Whether all streams of the other scope are within it."""
+        has_prefixes = all(prefix.startswith(self.prefixes) for prefix in other.prefixes)
+        return has_prefixes and all(map(self.covers, other.streams))
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """Its streams and prefixes."""
+        return *self.streams, *self.prefixes
 
     @property
     def key(self) -> str:

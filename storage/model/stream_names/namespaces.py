@@ -54,6 +54,15 @@ class Namespace(NamedTuple):
         return (*names, *snapshots, *[SCHEDULES + prefix for prefix in self.prefixes])
 
 
+def bare_name(name: str) -> str:
+    """A stream's name or prefix without what `Namespace.stream_prefixes` put before a prefix. Empty if the
+    name ends within that."""
+    derived = "{", USUAL + "(", USUAL, SCHEDULES
+    if any(each.startswith(name) for each in derived):
+        return ""
+    return next((name.removeprefix(each) for each in derived if name.startswith(each)), name)
+
+
 def overlap(one: str, other: str) -> bool:
     """Whether a name can begin with both prefixes."""
     return one.startswith(other) or other.startswith(one)

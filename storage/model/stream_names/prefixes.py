@@ -56,6 +56,13 @@ def given_prefix(given: str | Iterable[str], name: str = "prefix") -> Prefix:
     return prefix
 
 
+def limiting_prefixes(given: str | Iterable[str] | None) -> tuple[str, ...]:
+    """The prefixes to which a user limits an erasure or a receipt; empty for all streams."""
+    if given == "":
+        raise empty_refused("prefix")
+    return () if given is None else each_prefix(given_prefix(given))
+
+
 def prefix_for(stream: str) -> str:
     """The longest prefix of this name that `given_prefix` accepts."""
     return stream.rstrip("*")

@@ -132,9 +132,8 @@ async def test_a_teams_receipt_leaves_the_deletions_of_others_for_the_next_backu
     receipt = await teams.erase("shop")
     assert receipt["complete"]
     assert (teams.hold(SHOPS), teams.hold(CRMS)) == (False, True)
-    for other in (teams.client(), teams.client_of("crm")):
-        async with other as client:
-            assert not (await client.erasure_receipt(receipt["id"])).is_complete
+    assert (await teams.receipt("operator", "receipt", receipt["id"])) == receipt
+    assert teams.hold(CRMS), "the operator's check has scavenged only the namespace"
     assert (await teams.receipt("operator"))["complete"]
     assert not teams.hold(CRMS)
 
