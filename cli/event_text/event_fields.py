@@ -13,8 +13,9 @@ from allsource.cli.event_text.records import Record
 from allsource.config.text_file import NotText, decoded
 from allsource.node.http import rawjson
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, check_event_type
+from allsource.storage.model.events import BINARY, JSON, EventWithOwnId, NewEvent, check_event_type
 from allsource.storage.model.json_text import check_json
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.printable import printable
 
 type Fields = Mapping[str, bytes]
@@ -47,7 +48,7 @@ def value_of(text: bytes, what: str) -> bytes:
 def fields_of(record: Record) -> Fields:
     """The members of a record. Raises `InvalidRequest` with the line."""
     try:
-        return rawjson.members(record.text)
+        return record.members or rawjson.members(record.text)
     except InvalidRequest as error:
         _point_at_syntax_error(record.text, str(record.place), record.place.line)
         raise InvalidRequest(f"{record.place}: {printable(error.message)}") from None
@@ -81,7 +82,7 @@ def string_in(fields: Fields, key: str, default: str | None = None) -> str:
     """A member that must be a string, unless it has a default and is null or missing."""
     raw = fields.get(key, _NULL)
     if raw[:1] == b'"':
-        return str(json.loads(raw.decode())) if b"\\" in raw else raw[1:-1].decode()
+        return text_of_value(raw)
     if raw == _NULL and default is not None:
         return default
     raise InvalidRequest(f"{key} must be a string, not {shown_json(raw)}")
@@ -89,7 +90,10 @@ def string_in(fields: Fields, key: str, default: str | None = None) -> str:
 
 def text_of_value(raw: bytes) -> str:
     """A JSON string without its quotes, or another value as written."""
-    return string_in({"": raw}, "") if raw[:1] == b'"' else raw.decode()
+    text = raw.decode()
+    if text[:1] != '"':
+        return text
+    return str(json.loads(text)) if "\\" in text else text[1:-1]
 
 
 def shown_json(raw: bytes) -> str:
@@ -102,7 +106,7 @@ def id_in(fields: Fields) -> bytes | None:
     raw = fields.get("id", _NULL)
     if raw == _NULL:
         return None
-    text = string_in(fields, "id") if raw[:1] == b'"' else ""
+    text = text_of_value(raw) if raw[:1] == b'"' else ""
     try:
         id_ = bytes.fromhex(text.replace("-", ""))  # four times as fast as `UUID`
         if len(id_) == 16:
@@ -120,20 +124,21 @@ def event_of(fields: Fields, id_: bytes, *, was_stored: bool = False) -> NewEven
     """The event with these fields. `was_stored`: it comes from an export, so any nesting is accepted."""
     type_ = string_in(fields, "type")
     check_event_type(type_)
-    encoding = _encoding(fields, "encoding", ("json", "base64", "json+base64"))
+    encoding = metadata_encoding = "json"
+    if "encoding" in fields:
+        encoding = _encoding(fields, "encoding", ("json", "base64", "json+base64"))
     data = _content(fields, "data", encoding, was_stored=was_stored)
-    metadata_encoding = _encoding(fields, "metadata_encoding", ("json", "base64"))
+    if "metadata_encoding" in fields:
+        metadata_encoding = _encoding(fields, "metadata_encoding", ("json", "base64"))
     metadata = b""
     if fields.get("metadata", _NULL) != _NULL:
         metadata = _content(fields, "metadata", metadata_encoding, was_stored=was_stored)
     # Not validated again: `json+base64` holds any bytes that were stored as JSON.
     label = BINARY if encoding == "base64" else JSON
-    return NewEvent.again(Event("", 0, 0, 0, 0, id_, type_, data, metadata, label))
+    return new_tuple(EventWithOwnId, (id_, type_, data, metadata, label))
 
 
 def _encoding(fields: Fields, key: str, known: tuple[str, ...]) -> str:
-    if key not in fields:
-        return "json"
     encoding = string_in(fields, key, "json")
     if encoding not in known:
         raise InvalidRequest(f"{key} must be one of {', '.join(known)}, not {encoding[:40]!r}")

@@ -13,7 +13,9 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from allsource.cluster.protocol.handshake_frames import WireLimits
+from allsource.node.http import rawjson
 from allsource.storage.model.errors import InvalidRequest, TooLarge
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.printable import printable
 
 _GAP = re.compile(rb"(?:[ \t\r\n]++|\xef\xbb\xbf)*+")
@@ -54,6 +56,8 @@ class Record(NamedTuple):
 
     text: bytes
     place: Place
+    members: dict[str, bytes] | None = None
+    """What `rawjson.members` returns for the text, if the splitter knows that. Use `fields_of`."""
 
 
 class Surroundings(Protocol):
@@ -126,9 +130,28 @@ class Splitter:
                 yield from self._search(self._under, self._under.path)
             elif byte == b"[":
                 yield from self._each(b"]", self._record)
-            else:
+            elif not (yield from self._lines()):
                 yield from self._record(0)
             self._is_in_document = False
+
+    def _lines(self) -> _Step[bool]:
+        """Pass over the next lines while each is one valid object, whose end then needs no search. Returns
+        whether there was such a line."""
+        first = self.line
+        if self._at and not self._text.startswith(b"\n", self._at - 1):
+            return False  # or each of many objects in one line would examine the rest of that line
+        while self._text.startswith(b"{", at := self._at):
+            if not 0 < (end := self._text.find(b"\n", at)) < at + self._bytes_max:
+                break
+            text = self._text[at:end].rstrip(b" \t\r")
+            try:
+                members = rawjson.members(text)
+            except InvalidRequest:
+                break
+            place = new_tuple(Place, (self.line, 0))
+            self._at, self.line = end + 1, self.line + 1
+            yield new_tuple(Record, (text, place, members))
+        return self.line > first
 
     def _record(self, item: int) -> _Step[None]:
         place = Place(self.line, item)

@@ -12,7 +12,7 @@ This module adds two things that msgspec lacks:
   §4). `_Walk` scans the text a second time alongside the structs and expects each value at a known offset.
   Two complete JSON values that start at the same offset and end before a comma or bracket are identical. So
   the walk either stays in step and sees every key, or finds that a later value replaced an earlier one.
-  `Decoded.is_exact` proves more cheaply that there is no duplicate, but cannot locate one.
+  `_has_all_members` proves more cheaply that there is no duplicate, but cannot locate one.
 * **Lone surrogates** (`"\\ud800"`) are legal in JSON strings (§8.2), but msgspec rejects them. A rejected
   text with such escapes is decoded again with each replaced by `\\u0061`, which has the same length. The
   stored bytes come from the original text.
@@ -49,6 +49,7 @@ WHITE_SPACE = b" \t\r\n"
 
 _OTHER = object()
 _MESSAGE_MAX = 300
+_NOT_OPENING = bytes(set(range(256)).difference(b"[{"))
 _WS = rb"[ \t\n\r]*"
 _KEY = rb'"((?:[^"\\]++|\\.)*+)"' + _WS + rb":" + _WS
 _OBJECT = re.compile(rb"\{" + _WS + rb"(?:" + _KEY + rb"|\})")
@@ -121,7 +122,7 @@ def members(text: bytes) -> dict[str, bytes]:
         raise InvalidRequest("the JSON value is nested too deeply") from error
     except msgspec.DecodeError as error:
         raise InvalidRequest(f"not valid JSON: {error}") from error
-    if _encode(values) == text:  # compact, so no duplicate key was dropped
+    if plain is text and _has_all_members(values, text):
         return {name: bytes(value) for name, value in values.items()}
     written: dict[str, bytes] = {}
     match = _OBJECT.match(plain, plain.index(b"{"))
@@ -134,6 +135,19 @@ def members(text: bytes) -> dict[str, bytes]:
             raise _twice(name or '""')
         written[name], match = text[start:end], following
     return written
+
+
+def _has_all_members(decoded: Any, text: bytes) -> bool:
+    """Whether structs or a dictionary hold every member of the text from which they were decoded.
+
+    Each value is `Raw`, so encoding them reproduces the text without its white space, the escapes of its
+    keys, and the members that were dropped. Of those, only a member has a colon, unless a key escapes one.
+    """
+    again = _encode(decoded)
+    if len(again) == len(text):
+        return True
+    has_colon_in_key = type(decoded) is dict and ":" in "".join(decoded)
+    return not has_colon_in_key and again.count(b":") == text.count(b":")
 
 
 def decode(text: bytes, shape: type[msgspec.Struct], items_max: int) -> dict[str, Any]:
@@ -150,15 +164,8 @@ class Decoded:
         self.struct, self._plain = _shaped(self._text, shape, items_max)
 
     def is_exact(self) -> bool:
-        """Whether the structs hold every member of the text as written.
-
-        Each value is `Raw`, so encoding the structs reproduces the text without its white space, the
-        escapes of its keys, and the members that were dropped. Of those, only a member has a colon.
-        """
-        if self._plain is not self._text:
-            return False
-        again = _encode(self.struct)
-        return len(again) == len(self._text) or again.count(b":") == self._text.count(b":")
+        """Whether the structs hold every member of the text as written."""
+        return self._plain is self._text and _has_all_members(self.struct, self._text)
 
     def fields(self) -> dict[str, Any]:
         """The result of `decode`."""
@@ -210,7 +217,7 @@ def check_depth(value: bytes) -> None:
 
 def may_be_deep(value: bytes) -> bool:
     """Whether a value has so many brackets that `check_depth` must measure it."""
-    return value.count(b"[") + value.count(b"{") > DEPTH_HEADROOM
+    return len(value) > DEPTH_HEADROOM and len(value.translate(None, _NOT_OPENING)) > DEPTH_HEADROOM
 
 
 @lru_cache(maxsize=8)

@@ -97,14 +97,21 @@ def split_into_parts(
         if index == "first":
             parts.append(mergeable)
             continue
-        for prefix, same_prefix in groupby(mergeable, lambda each: each.event.id[:_SHARED_BYTES]):
-            run = list(same_prefix)
-            # `version` is 0 if the line has no stream version. `prefix[6] >> 4` is the UUID's version.
-            is_generated = run[0].version and len(run) >= _GENERATED_MIN and prefix[6] >> 4 == 7
-            new_parts = [run] if is_generated and index == "auto" else [[each] for each in run]
-            for part in new_parts:
-                if part[0].place in unindexed and part[0] is not mergeable[0]:
-                    parts[-1] += part
-                else:
-                    parts.append(part)
+        may_be_generated = index == "auto" and len(mergeable) >= _GENERATED_MIN
+        for part in _joining_generated(mergeable) if may_be_generated else [[each] for each in mergeable]:
+            if part[0].place in unindexed and part[0] is not mergeable[0]:
+                parts[-1] += part
+            else:
+                parts.append(part)
     return parts
+
+
+def _joining_generated(events: Sequence[Stored]) -> Iterator[list[Stored]]:
+    """A part for each run of generated ids, and for each other event."""
+    for prefix, same_prefix in groupby(events, lambda each: each.event.id[:_SHARED_BYTES]):
+        run = list(same_prefix)
+        # `version` is 0 if the line has no stream version. `prefix[6] >> 4` is the UUID's version.
+        if run[0].version and len(run) >= _GENERATED_MIN and prefix[6] >> 4 == 7:
+            yield run
+        else:
+            yield from [[each] for each in run]

@@ -1,20 +1,21 @@
 """Caches the rows that `import` parses while it checks a file, so that it need not parse them again to
 store them."""
 
-import marshal
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import IO, Any
+from typing import IO
 
-from allsource.cli.event_text.records import Place, Record
+import msgspec
+
+from allsource.cli.event_text.records import Record
 from allsource.cli.transfer.export_format.lines import Stored
-from allsource.storage.model.events import NewEvent
-from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.packing import pack
 
 BATCH_BYTES = 4 << 20
 _ROW_BYTES = 64
 """The estimated memory of a row, besides its text."""
+_unpack = msgspec.msgpack.Decoder(list[Stored]).decode
 
 
 class CheckedRows:
@@ -28,7 +29,7 @@ class CheckedRows:
         """Whether any row has an id that is not derived."""
         self._keep_times = keep_times
         self._is_discarded = False
-        self._batch: list[tuple[Any, ...]] = []
+        self._batch: list[Stored] = []
         self._bytes = 0
         self._file: IO[bytes] | None = None
         self._sizes: list[int] = []
@@ -38,17 +39,15 @@ class CheckedRows:
         return self.first is not None
 
     def add(self, item: Stored, record: Record, *, is_derived: bool) -> None:
-        """Cache a row as a plain tuple, which `marshal` can write. Its time is dropped without
-        `keep_times`."""
+        """Cache a row. Its time is dropped without `keep_times`."""
         if self._is_discarded:
             return
         self.first = self.first or record
         self.count += 1
         self.has_given_ids |= not is_derived
-        stream, version, event, place, time_us, _, labels = item
-        self._batch.append(
-            (stream, version, tuple(event), tuple(place), time_us if self._keep_times else 0, labels)
-        )
+        if item.timestamp_us and not self._keep_times:
+            item = item._replace(timestamp_us=0)
+        self._batch.append(item)
         self._bytes += len(record.text) + _ROW_BYTES
         if self._bytes >= BATCH_BYTES:
             try:
@@ -58,7 +57,7 @@ class CheckedRows:
 
     def _write_batch(self) -> None:
         self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115
-        self._sizes.append(self._file.write(marshal.dumps(self._batch)))
+        self._sizes.append(self._file.write(pack(self._batch)))
         self._file.flush()
         self._batch, self._bytes = [], 0
 
@@ -66,8 +65,8 @@ class CheckedRows:
         if self._file is not None:
             self._file.seek(0)
             for size in self._sizes:
-                yield _unpacked(marshal.loads(self._file.read(size)))
-        yield _unpacked(self._batch)
+                yield _unpack(self._file.read(size))
+        yield self._batch
 
     def discard(self) -> None:
         """Forget the rows, and remove the temporary file."""
@@ -75,15 +74,3 @@ class CheckedRows:
         if self._file is not None:
             with suppress(OSError):  # `close` flushes, which fails again if the disk is full
                 self._file.close()
-
-
-def _unpacked(rows: list[tuple[Any, ...]]) -> list[Stored]:
-    """Rebuild the rows. `new_tuple` is a fast constructor of named tuples. `b""` is the `copy_id`, which
-    only an undeleted event has."""
-    return [
-        new_tuple(
-            Stored,
-            (stream, version, new_tuple(NewEvent, event), new_tuple(Place, place), time_us, b"", labels),
-        )
-        for stream, version, event, place, time_us, labels in rows
-    ]

@@ -116,6 +116,8 @@ class InputCheck:
         """How many records have passed the check."""
         self.events = 0
         self._reused: ReusedIds | None = None
+        self._with_given_ids: list[Stored] = []
+        """The events of the current records that `_reused` does not have yet."""
         self._reader, self._rows, self._stored = reader, rows, stored
         self._exported = StoredRows(Options())
         """The old events of exports."""
@@ -160,7 +162,14 @@ class InputCheck:
                 raise InvalidRequest(f"{record.place}: {error.message}") from None
             self.records += 1
             self._last_line = record.place.line
+        self._note_given_ids()
         return self.records - before
+
+    def _note_given_ids(self) -> None:
+        if self._with_given_ids:
+            self._reused = self._reused or ReusedIds(self._partitions)
+            self._reused.add(self._with_given_ids)
+            self._with_given_ids = []
 
     def check_version_field(self) -> None:
         """After the whole input, reject a field of `--schema-version` that no event has."""
@@ -193,6 +202,7 @@ class InputCheck:
 
     def _end_export(self) -> None:
         """Add the reused ids of the input so far to `unindexed`. Each export is checked separately."""
+        self._note_given_ids()
         if self._reused is not None:
             self.unindexed |= self._reused.take()
         self.close()
@@ -213,11 +223,11 @@ class InputCheck:
             return
         if (size := len(item.event.data) + len(item.event.metadata)) > self._bytes_max:
             raise event_too_large(self._bytes_max, size)
+        is_derived = reader.id_source is IdSource.DERIVED
         # A stream with a reserved name may be renamed, so its partition is not known yet.
         if not is_reserved(item.stream):
-            if reader.id_source != IdSource.DERIVED:  # only such an id can occur twice
-                self._reused = self._reused or ReusedIds(self._partitions)
-                self._reused.add([item])
+            if not is_derived:  # only such an id can occur twice
+                self._with_given_ids.append(item)
             if self._keeps_times:
                 is_old = self._add_time(item)
             if self._in_export and is_old:
@@ -225,7 +235,7 @@ class InputCheck:
             elif not self._in_export:
                 self._stored.add(item, reader, fields, is_old=is_old)
         if self._rows is not None:
-            self._rows.add(item, record, is_derived=reader.id_source == IdSource.DERIVED)
+            self._rows.add(item, record, is_derived=is_derived)
 
     def _add_time(self, item: Stored) -> bool:
         """Check the event's time, and return whether the event is old."""

@@ -1,6 +1,7 @@
 """`allsource import`: appends the events of a file or a pipe to a running cluster."""
 
 import codecs
+import gc
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,6 +20,8 @@ from allsource.cli.transfer.importer.options import Index
 from allsource.cli.transfer.inputs.input_names import given_name
 from allsource.cli.transfer.inputs.reading import FieldOptions, Reading
 from allsource.client import InvalidRequest
+
+_GC_THRESHOLD = 100_000
 
 
 def _text_encoding(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
@@ -194,7 +197,7 @@ def load(
         **options,
     )
     try:
-        with _opened(file) as opened:
+        with _opened(file) as opened, _collecting_rarely():
             run_loop(command.run(target, opened))
     except InvalidRequest as error:  # caused by the file or the cluster, not by the arguments
         so_far = f" (so far: {command.report.summary()})" if command.has_begun else ""
@@ -206,6 +209,17 @@ def load(
     if (missing := command.report.missing()) and not skip_deleted:
         raise click.ClickException(missing)
     return 0
+
+
+@contextmanager
+def _collecting_rarely() -> Iterator[None]:
+    """Raise the garbage collector's threshold above the objects of a batch, which have no cycles."""
+    before = gc.get_threshold()
+    gc.set_threshold(_GC_THRESHOLD, *before[1:])
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
 
 
 @contextmanager

@@ -12,7 +12,6 @@ from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.temporary import explaining_disk_errors, temporary_database
 from allsource.storage.model.partition import partition_of
 
-_BATCH = 1000
 _REUSED = """
 SELECT id, may_continue_part, line, item FROM ids
 WHERE id IN (SELECT id FROM ids GROUP BY id HAVING count(*) > 1) ORDER BY rowid"""
@@ -26,28 +25,22 @@ class ReusedIds:
         self._partitions = partitions
         self._database = temporary_database()
         self._database.execute("CREATE TABLE ids (id, may_continue_part, line, item)")
-        self._rows: list[tuple[bytes, bool, int, int]] = []
         self._previous_stream_and_time: tuple[str, int] = ("", 0)
 
     def add(self, events: Iterable[Stored]) -> None:
         """Remember the ids of the next events. The events must still have their original times."""
-        for each in events:
-            key = each.event.id + partition_of(each.stream, self._partitions).to_bytes(2)
-            may_continue_part = self._previous_stream_and_time == (each.stream, each.timestamp_us)
-            self._rows.append((key, may_continue_part, *each.place))
-            self._previous_stream_and_time = each.stream, each.timestamp_us
-        if len(self._rows) >= _BATCH:
-            self._write()
-
-    def _write(self) -> None:
+        rows, previous = [], self._previous_stream_and_time
+        for stream, _, event, (line, item), time_us, _, _ in events:
+            key = event.id + partition_of(stream, self._partitions).to_bytes(2)
+            rows.append((key, int(previous == (stream, time_us)), line, item))
+            previous = stream, time_us
+        self._previous_stream_and_time = previous
         with explaining_disk_errors():
-            self._database.executemany("INSERT INTO ids VALUES (?, ?, ?, ?)", self._rows)
-        self._rows.clear()
+            self._database.executemany("INSERT INTO ids VALUES (?, ?, ?, ?)", rows)
 
     def take(self) -> set[Place]:
         """Return the lines of the events that must not begin a part, and start over. For each reused id,
         these are all its events except the last one that certainly began a part in the source."""
-        self._write()
         reused: set[Place] = set()
         indexed: dict[bytes, Place] = {}
         with explaining_disk_errors():

@@ -21,7 +21,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import islice, pairwise
 from typing import NamedTuple
 
@@ -51,17 +50,21 @@ from allsource.client import (
     InvalidRequest,
     NewEvent,
     NotFound,
-    StreamAppend,
     StreamDeleted,
     WrongExpectedVersion,
 )
-from allsource.storage.model.appends.append import AppendRequest, append_parts
+from allsource.storage.model.appends.append import AppendPart, AppendRequest, StreamCheck
+from allsource.storage.model.chunks import pack_chunks
 from allsource.storage.model.errors import Rejected
-from allsource.storage.model.events import Events
-from allsource.storage.model.expected import Expectation
+from allsource.storage.model.expected import Expectation, parse_expected
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.partition import is_reserved, partition_of
-from allsource.storage.model.queries import append_request
+from allsource.storage.model.partition import (
+    SYSTEM_PREFIX,
+    is_reserved,
+    is_unlisted,
+    partition_of,
+    reserved_refused,
+)
 
 CHAIN_MAX = 256
 """How many appends of a partition can be in flight."""
@@ -87,7 +90,8 @@ _STORED_TWICE = (
     " second copies, and run one import at a time"
 )
 
-_Part = tuple[str, Events, Expectation]
+_Part = tuple[str, Expectation, list[NewEvent], tuple[str, ...]]
+"""A stream, its expected version, and events with their labels."""
 
 
 class _Link(NamedTuple):
@@ -289,12 +293,14 @@ class Storing:
                 break
             knows_versions = knows_all_streams or versions.keys() >= firsts.keys()
             parts = self._parts(events, self._index_for(events), versions=versions)
-            part_count = len(parts)
-            # A part without events makes this append depend on the previous one.
+            request = self._request(parts, events)
+            # A check makes this append depend on the previous one.
             if links and (previous_stream := links[-1].events[0].stream) not in firsts:
-                parts.append((previous_stream, [], versions[previous_stream]))
+                request = request._replace(
+                    checks=(StreamCheck(previous_stream, versions[previous_stream]),)
+                )
             new_heads = {stream: versions[stream] for stream in firsts}
-            links.append(_Link(events, self._request(parts, events), part_count, new_heads))
+            links.append(_Link(events, request, len(parts), new_heads))
             # A stream of unknown version might meet the next expectation even if this append fails.
             if not knows_versions:
                 break
@@ -475,9 +481,16 @@ class Storing:
     # -- requests
 
     def _request(self, parts: Sequence[_Part], events: Sequence[Stored]) -> AppendRequest:
-        as_cut = partial(append_parts, checks_ids=False)  # `_parts` has chosen the ids to index
-        request = append_request("parts", parts, compress=self._client._compress, parts_of=as_cut)
-        return request._replace(timestamp_us=events[0].timestamp_us or None)
+        """The reader has validated the names and events, and `_parts` has chosen the ids to index."""
+        compress, packed = self._client._compress, list[AppendPart]()
+        for stream, expected, new, _ in parts:
+            if stream[0] == SYSTEM_PREFIX and is_unlisted(stream):
+                raise reserved_refused(stream)
+            chunks = pack_chunks(new, compress=compress)
+            packed.append(new_tuple(AppendPart, (stream, parse_expected(expected), chunks)))
+        labels = tuple([part_labels for _, _, _, part_labels in parts])
+        time_us = events[0].timestamp_us or None
+        return AppendRequest(tuple(packed), labels=labels if any(labels) else (), timestamp_us=time_us)
 
     def _index_for(self, events: Sequence[Stored]) -> Index:
         """Which ids of this append to index."""
@@ -499,18 +512,18 @@ class Storing:
         records = self.deleted.records
         versions = {} if versions is None else versions
         for part_events in split_into_parts(events, index, self.unindexed):
-            stream, labels = part_events[0].stream, part_events[0].labels
-            before = (
-                versions[stream] if stream in versions else self._placement.version_before(part_events[0])
-            )
-            is_deleted = stream not in versions and before == records.state_of(stream).deleted_at
-            new = [_with_copy_id(each) if each.copy_id else each.event for each in part_events]
-            expected: Expectation = 0 if is_deleted else before  # a deleted stream counts as absent
+            first = part_events[0]
+            if (before := versions.get(stream := first.stream)) is not None:
+                expected: Expectation = before
+            else:
+                before = self._placement.version_before(first)
+                # A deleted stream counts as absent.
+                expected = 0 if before == records.state_of(stream).deleted_at else before
             if is_contended and not self._placement.keeps_versions(stream):
                 expected = "exists" if expected else "any"
-            part = (stream, new, expected)
-            parts.append(StreamAppend(*part, labels=labels) if labels else part)
-            versions[stream] = before + len(part_events)
+            new = [_with_copy_id(each) if each.copy_id else each.event for each in part_events]
+            parts.append((stream, expected, new, first.labels))
+            versions[stream] = before + len(new)
         return parts
 
 

@@ -246,6 +246,7 @@ class _Table:
         self._titles.discard("")
         self._header, self._warn = header.cells, warn
         self._lower_names = {cell.lower() for cell in header.cells if cell}
+        self._name_length_max = max(map(len, self._lower_names), default=0)
         self._naming_at = _positions(columns.naming, header)
         self._line, self._is_line_given = header.line, columns.line is not None
         self._order: list[int] = []
@@ -287,7 +288,7 @@ class _Table:
                 raise InvalidRequest(f"the row ends before {missing[0]!r}, and may be cut off. {NO_EVENT}")
         for name in row.keys() & self._wanted:
             row[name] = row[name].strip()
-        naming = list(map(row.get, self._naming, ("", ""), strict=False))
+        naming = [row.get(name, "") for name in self._naming]
         if naming and not (all(naming) and _WORD.search("".join(naming))):
             raise InvalidRequest(
                 f"the row lacks a name in {' or '.join(map(repr, self._naming))}. {NO_EVENT}"
@@ -301,7 +302,8 @@ class _Table:
         """Whether the row has most of the header's names, also as its stream or type. Raises
         `InvalidRequest` if it may be a header with fewer of them: a survey's row, too, repeats the names of
         its ticked columns."""
-        if not (found := self._lower_names.intersection(map(str.lower, cells))):
+        short = [cell.lower() for cell in cells if len(cell) <= self._name_length_max]
+        if not (found := self._lower_names.intersection(short)):
             return False
         lower, first = [*map(str.lower, cells)], [*map(str.lower, self._header)]
         is_naming = any(lower[at] in found for at in self._naming_at if at < len(cells))

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import IntEnum
+from functools import lru_cache
 from hashlib import blake2b
 from itertools import count, repeat
 
@@ -51,6 +52,8 @@ _OTHER_LINES = frozenset(
     ("allsource_export", "cursor", "timer", "ended_timers", "deletion", "deleted_events")
 )
 _REQUIRED = ("stream", "type", "data")
+_ID_KEYS = ("stream", "type", "data", "metadata", "version", "timestamp")
+_EMPTY_HASH = blake2b(digest_size=16)
 _NOT_STORED = {
     "partition": "the stream's name determines the partition",
     "tag": "a tag is the {part} of the stream's name",
@@ -81,8 +84,7 @@ class IdSource(IntEnum):
 
 def text_for_id(fields: Fields) -> bytes:
     """What an event contributes to its derived id."""
-    keys = ("stream", "type", "data", "metadata", "version", "timestamp")
-    text = b"\n".join([_canonical(fields[key]) if key in fields else b"null" for key in keys]) + b"\n"
+    text = b"\n".join([_canonical(fields[key]) if key in fields else b"null" for key in _ID_KEYS]) + b"\n"
     if "labels" in fields and (labels := _labels(fields)):
         text += json.dumps(sorted(labels)).encode()
     return text
@@ -90,7 +92,9 @@ def text_for_id(fields: Fields) -> bytes:
 
 def derived_id(previous: bytes, text: bytes) -> bytes:
     """A UUID of version 8. This derivation must never change, or a repeated import adds events."""
-    raw = bytearray(blake2b(previous + text, digest_size=16).digest())
+    hashed = _EMPTY_HASH.copy()  # quicker than a constructor with options
+    hashed.update(previous + text)
+    raw = bytearray(hashed.digest())
     raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80  # the UUID's version and variant
     return bytes(raw)
 
@@ -160,6 +164,7 @@ class EventReader:
         self._unreported_keys = dict(_NOT_STORED)
         self._is_time_chosen = keep_times or new_times
         self._last_versions: dict[str, int] | None = None if unordered else {}
+        self._last_keys: tuple[str, ...] | None = None
         self._last_ids: dict[str, bytes] = {}
         self._seen = SeenRows()
 
@@ -186,32 +191,38 @@ class EventReader:
         elif "specversion" in fields:
             return self._read_cloud_event(record, fields)
         # The derived id still covers the field of --schema-version, so adding that option changes no id.
-        fields_for_id = fields
-        if self._names is None and self.schema_versions.field in fields:
-            fields = {key: raw for key, raw in fields.items() if key != self.schema_versions.field}
-        self._check_keys(fields, in_export=in_export)
+        fields_for_id, place, versions = fields, record.place, self.schema_versions
+        if self._names is None and versions.field in fields:
+            fields = {key: raw for key, raw in fields.items() if key != versions.field}
+        # Most rows have the keys of the one before, so what depends on the keys alone is not done again.
+        has_other_keys = (keys := tuple(fields)) != self._last_keys
+        if has_other_keys:
+            self._check_keys(fields, in_export=in_export)
         stream = string_in(fields, "stream")
         check_stream_id(stream)
-        id_ = id_in(fields) if in_export else self._id_of_row(stream, fields, original, record.place)
+        id_ = id_in(fields) if in_export else self._id_of_row(stream, fields, original, place)
+        content = _with_erasure(fields) if "erased" in fields else fields
         event = laid_out_event(
-            _with_erasure(fields), id_ or self._derived_id(stream, fields_for_id), was_stored=in_export
+            content, id_ or self._derived_id(stream, fields_for_id), was_stored=in_export
         )
         # The schema version is not part of a derived id, so a repeat that adds it stores nothing twice.
-        if fields.get("erased") != b"true":
-            event = self.schema_versions.applied(event, original, record.place, is_wrapped=is_wrapped)
-        parsed = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
+        if content is fields:
+            event = versions.applied(event, original, place, is_wrapped=is_wrapped)
+        version = _version(fields["version"]) if "version" in fields else 0
+        time_us = time_in(fields, "timestamp") if self._keep_times else 0
         if in_export and self._dates_exports:
             with suppress(InvalidRequest):
-                parsed = parsed._replace(timestamp_us=time_in(fields, "timestamp"))
-        if "labels" in fields:
-            parsed = parsed._replace(labels=_labels(fields))
+                time_us = time_in(fields, "timestamp")
+        labels = _labels(fields) if "labels" in fields else ()
         if not (in_export or self._is_time_chosen) and fields.get("timestamp", b"null") != b"null":
             raise InvalidRequest(_HAS_TIME)
-        if "position" not in fields:  # with a position, allsource itself has written the line
-            self._check_dropped_keys(fields, record.place)
+        if has_other_keys and "position" not in fields:  # with a position, allsource has written the line
+            self._check_dropped_keys(fields, place)
+        self._last_keys = keys
+        parsed = new_tuple(Stored, (stream, version, event, place, time_us, b"", labels))
         if not in_export and id_ is not None and self._is_repeat(parsed, self._content_of(parsed)):
             return None
-        if not in_export and parsed.version:
+        if version and not in_export:
             self._check_order(parsed)
         return parsed
 
@@ -242,7 +253,7 @@ class EventReader:
             if (size := len(event.data) + len(event.metadata)) > self.event_bytes_max:
                 raise event_too_large(self.event_bytes_max, size)
         try:
-            if uuid := id_in(fields):
+            if "id" in fields and (uuid := id_in(fields)):
                 return uuid
         except InvalidRequest as error:
             if self.id_field != "id":
@@ -404,8 +415,7 @@ class EventReader:
 
 def _with_erasure(fields: Fields) -> Fields:
     """The fields with empty data if the event is erased, so that it is stored as an erased event."""
-    erased = fields.get("erased", b"false")
-    if erased == b"false":
+    if (erased := fields["erased"]) == b"false":
         return fields
     if erased != b"true" or not {fields["data"], fields.get("metadata", b"null")} <= {b"null", b'""'}:
         raise InvalidRequest("erased must be false, or true for an event without data and metadata")
@@ -417,7 +427,7 @@ def _labels(fields: Fields) -> tuple[str, ...]:
     raw = fields["labels"]
     text = string_in(fields, "labels").strip() if raw[:1] == b'"' else raw
     try:
-        given = msgspec.json.decode(text or "null", type=list[str] | None)
+        given = _decode_labels(text or "null")
     except ValueError:
         raise InvalidRequest(
             f'labels must be an array of strings, such as ["customer:7"], not {shown_json(raw)}'
@@ -428,8 +438,7 @@ def _labels(fields: Fields) -> tuple[str, ...]:
     return labels
 
 
-def _version(fields: Fields) -> int:
-    raw = fields.get("version", b"0")  # 0 means that the event has no version
+def _version(raw: bytes) -> int:
     if not raw.isdigit() or len(raw) > 18:  # 18 digits always fit in 64 bits
         raise InvalidRequest(f"version must be the event's number in its stream, not {shown_json(raw)}")
     return int(raw)
@@ -438,12 +447,14 @@ def _version(fields: Fields) -> int:
 def content_digest(event: Event | NewEvent, labels: Iterable[str], *, with_metadata: bool = True) -> int:
     """A hash of what an edit can change. It ignores the schema version, which a repeated import may add."""
     metadata: object = event.metadata if with_metadata else b""
-    with suppress(ValueError, RecursionError):
-        if metadata and isinstance(metadata := json.loads(comparable(event.metadata)), dict):
-            metadata.pop(SCHEMA_VERSION, None)
+    if metadata:
+        with suppress(ValueError, RecursionError):
+            if isinstance(metadata := json.loads(comparable(event.metadata)), dict):
+                metadata.pop(SCHEMA_VERSION, None)
     return hash((event.type, comparable(event.data), repr(metadata or None), frozenset(labels)))
 
 
+@lru_cache(maxsize=2)  # the data and the metadata of the current row, which two checks compare
 def comparable(raw: bytes) -> bytes:
     """JSON in a canonical form, as it enters a derived id. Other data is returned unchanged."""
     try:
@@ -454,24 +465,31 @@ def comparable(raw: bytes) -> bytes:
 
 def _canonical(raw: bytes) -> bytes:
     """A text that does not depend on white space, key order or escapes. Numbers count as written."""
-    if b"\\" not in raw:
-        if raw[:1] not in b"[{" and raw.isascii():
-            return raw
-        try:
-            return _encode_texts(_decode_texts(raw))  # a row of a CSV file, several times as fast
-        except ValueError:
-            pass
+    if raw and raw[0] not in b"[{" and raw.isascii() and _BACKSLASH not in raw:
+        return raw
     try:
-        return _encode_sorted(_decode_keeping_digits(raw.decode())).encode(errors="surrogatepass")
+        return _encode_sorted(_decode_texts(raw))  # a row of a CSV file has no numbers
+    except ValueError:
+        pass
+    try:
+        value = _decode_keeping_digits(raw.decode())
+        try:
+            return _encode_sorted(value)
+        except UnicodeEncodeError:  # msgspec rejects an unpaired surrogate
+            text = json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
+            return text.encode(errors="surrogatepass")
     except RecursionError:
         return raw
 
 
+_BACKSLASH = ord("\\")
+_decode_labels = msgspec.json.Decoder(list[str] | None).decode
 _decode_texts = msgspec.json.Decoder(dict[str, str]).decode
-_encode_texts = msgspec.json.Encoder(order="sorted").encode
-_decode_keeping_digits = json.JSONDecoder(parse_int="#".__add__, parse_float="#".__add__).decode
+_decode_keeping_digits = json.JSONDecoder(
+    parse_int="#".__add__, parse_float="#".__add__, parse_constant=str
+).decode
 """Parses each number as a string, such as "#1.50", so that its digits survive."""
-_encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode
+_encode_sorted = msgspec.json.Encoder(order="sorted").encode
 
 
 def _cloud_event(record: Record) -> Stored:

@@ -57,17 +57,19 @@ class FieldNames:
         """The object's fields under the usual keys. Raises `InvalidRequest`."""
         if self._wraps is None:
             self.paths = {key: spelled(path, fields) for key, path in self.paths.items()}
-        named = {key: value_at(fields, path) for key, path in self.paths.items()} | self._constants
+        named = {key: fields.get(path) or value_at(fields, path) for key, path in self.paths.items()}
+        named |= self._constants
         named.pop("schema_version", None)  # `RowVersions` reads it
-        if missing := [self.paths[key] for key, value in named.items() if not value]:
+        if not all(named.values()):
+            missing = next(self.paths[key] for key, value in named.items() if not value)
             if self._wraps is not None:  # other options would change the ids of the earlier objects
-                raise InvalidRequest(f"the field {missing[0]!r} is missing: add it, or remove this event")
-            raise FieldMissing(f"the field {missing[0]!r} is missing")
+                raise InvalidRequest(f"the field {missing!r} is missing: add it, or remove this event")
+            raise FieldMissing(f"the field {missing!r} is missing")
         if "timestamp" in named:
             named["timestamp"] = time_at(named, self._time_format)
             named.pop("date", None)
         if named["stream"].isdigit():  # a numeric id
-            named["stream"] = json.dumps(named["stream"].decode()).encode()
+            named["stream"] = b'"%s"' % named["stream"]
         if named["type"].removeprefix(b"-")[:1].isdigit():  # a number becomes its text, as in CSV
             named["type"] = b'"%s"' % named["type"]
         if self._wraps:

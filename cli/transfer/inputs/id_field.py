@@ -23,7 +23,7 @@ _WHOLE_NUMBER = re.compile(r"([0-9]++)(?:\.0++)?")
 
 def id_value(row: Fields, field: str) -> str:
     """The text of the row's `--id` field. Raises `InvalidRequest` if it cannot identify the row."""
-    if not (raw := value_at(row, spelled(field, row))):
+    if not (raw := row.get(field) or value_at(row, spelled(field, row))):
         raise InvalidRequest(
             f"the field {field!r} of --id is missing. If it was renamed since an import, rename it back:"
             " ids depend on the name"
@@ -32,7 +32,7 @@ def id_value(row: Fields, field: str) -> str:
         raise InvalidRequest(
             f"the field {field!r} of --id must be a number or a non-empty text, not {shown_json(raw)}"
         )
-    if ROUNDED.fullmatch(value):  # such as a spreadsheet's 1.23E+15
+    if "E" in value and ROUNDED.fullmatch(value):  # such as a spreadsheet's 1.23E+15
         raise InvalidRequest(f"the id {value} is rounded: write it with all its digits")
     return value
 

@@ -7,6 +7,7 @@
   set.
 """
 
+import re
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -21,6 +22,7 @@ from allsource.storage.model.errors import InvalidRequest
 
 _KEY_WITHIN = 128
 """The key that shows a line's kind, such as "deletion", lies within this many bytes, even after `jq`."""
+_is_noted = re.compile(rb'"(?:allsource_export"|deletion":|timer":)').search
 _StreamKey = tuple[int, str]
 """The number of an export within the input, and a stream."""
 
@@ -47,8 +49,9 @@ class LaterLines:
         """Yield the records unchanged, and remember what they say. Invalid ones are left to the caller."""
         for record in records:
             if not record.text.startswith(b'{"id":'):  # `export` begins each event's line this way
-                with suppress(InvalidRequest):
-                    self._note(record)
+                if _is_noted(record.text, 0, _KEY_WITHIN):
+                    with suppress(InvalidRequest):
+                        self._note(record)
             elif self._notes_events and (event := event_key_in(record.text)):
                 self._note_event(record.place, *event)
             yield record
@@ -82,7 +85,7 @@ class LaterLines:
 
     def _note(self, record: Record) -> None:
         """Remember a header, a deletion or a timer."""
-        text, place = record
+        text, place = record.text, record.place
         start = text[:_KEY_WITHIN]
         if b'"allsource_export"' in start and place not in self._headers and header_in(text):
             insort(self._headers, place)
