@@ -18,7 +18,7 @@ from allsource.storage.model.deletion.deletions import INTACT
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.events import Event
-from allsource.storage.model.packing import new_tuple, pack
+from allsource.storage.model.packing import pack
 from allsource.storage.model.partition import POLICY_STREAM
 from allsource.storage.model.reads.finding import FindEvents, Found, FoundPage
 from allsource.storage.model.reads.pages import (
@@ -298,6 +298,6 @@ def packed(events: Sequence[Event]) -> tuple[Slices, SliceLabels]:
     slices = []
     for stream, version, _, position, time_us, id_, type_, data, metadata, encoding, number in events:
         raw = pack([(id_, type_, data, metadata, encoding)])
-        chunk = new_tuple(Chunk, (1, len(raw), PLAIN, raw))
+        chunk = Chunk(1, len(raw), PLAIN, raw)
         slices.append(ChunkSlice(stream, version, position, number, time_us, 0, 1, chunk))
     return tuple(slices), tuple([(each.position, labels) for each in events if (labels := each.labels)])

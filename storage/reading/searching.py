@@ -176,7 +176,7 @@ class LabelSearch:
         if entry is None or entry.index != row.index:
             previous_bytes = 0 if entry is None else entry.memory_bytes
             self._entry = entry = self._entries.at(self._partition, [row.index], in_passing=True)[0]
-            self._page.charge(entry)
+            self._page.charge(entry.memory_bytes)
             self._page.passed(previous_bytes, entry.memory_bytes if previous_bytes else 0)
         return entry
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgpack
 import pytest
+from msgspec.structs import astuple
 
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused, NewEvent, WrongExpectedTag
 from allsource.cluster.protocol.codec import Op
@@ -102,7 +103,7 @@ async def test_a_new_client_that_appends_immediately_sends_one_request(
     assert asked == Counter(appended), "each event was asked for once"
 
 
-GOOD = [list(chunk) for chunk in pack_events([NewEvent.json("T", 1)])]
+GOOD = [list(astuple(chunk)) for chunk in pack_events([NewEvent.json("T", 1)])]
 
 
 def append(parts: list[Any], *, expected_tag: int = -1, marks: Any = (), partition: int = -1) -> list[Any]:

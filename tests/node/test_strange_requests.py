@@ -12,6 +12,7 @@ from typing import Any
 
 import msgpack
 import pytest
+from msgspec.structs import astuple
 
 from allsource.cluster.protocol.codec import RequestItem, decode_requests
 from allsource.cluster.protocol.frames import ProtocolError
@@ -47,7 +48,7 @@ def strange_value(chance: random.Random) -> Any:
 
 def strange_item(chance: random.Random, number: int) -> list[Any]:
     """A valid request with up to three fields changed, removed or added."""
-    one, two = ([list(chunk) for chunk in pack_events(events(count))] for count in (1, 2))
+    one, two = ([list(astuple(chunk)) for chunk in pack_events(events(count))] for count in (1, 2))
     item: list[Any] = chance.choice(
         (
             [number, 500, 1, [["s-1", -1, one]], -1, [], -1],

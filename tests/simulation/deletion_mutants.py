@@ -1,18 +1,19 @@
 """Mutants of deletion, scavenging and the replication of gaps (see `mutants`)."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 from unittest import mock
+
+from msgspec.structs import replace
 
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.log import RaftLog
 from allsource.storage.model.cleanup.scavenge import Scavenge
 from allsource.storage.model.deletion.deletions import INTACT, DeletionState
 from allsource.storage.model.deletion.views import DeletionViews
-from allsource.storage.model.entry import EVENTS, GAP, Entry, Part, is_filler, make_gap
+from allsource.storage.model.entry import EVENTS, GAP, NOOP, Entry, Part, is_filler, make_gap
 from allsource.storage.model.log import PartitionWrite
-from allsource.storage.reading import reader
 from allsource.storage.reading.log_view import LogView
 from allsource.storage.reading.runs import PageBuilder
 
@@ -20,7 +21,7 @@ _written = LogView.written
 _view_at = DeletionViews.at
 _init = Scavenge.__init__
 _joined = Scavenge._joined
-_add_entry = reader._add_entry
+_add_entries = PageBuilder.add_entries
 _deleted_in = PageBuilder._deleted_in
 _take_write = Group.take_write
 
@@ -67,8 +68,12 @@ def _joins_a_live_entry(self: Scavenge, earlier: Entry, later: Entry) -> Entry |
     return _joined(self, earlier, later)
 
 
-def _gaps_are_not_counted(page: PageBuilder, entry: Entry, position: int) -> int:
-    return entry.next_position if entry.kind == GAP else _add_entry(page, entry, position)
+def _gaps_are_not_counted(self: PageBuilder, entries: Sequence[Entry], position: int) -> tuple[int, int]:
+    emptied = [
+        replace(entry, kind=NOOP, first_position=entry.next_position) if entry.kind == GAP else entry
+        for entry in entries
+    ]
+    return _add_entries(self, emptied, position)
 
 
 def _one_more_is_deleted(self: PageBuilder, part: Part) -> int:
@@ -114,7 +119,7 @@ DELETION_MUTANTS = {
     ),
     "deletion-silent-skip": (
         "A read passes over a gap without counting its events",
-        _patched(reader, "_add_entry", _gaps_are_not_counted),
+        _patched(PageBuilder, "add_entries", _gaps_are_not_counted),
     ),
     "deletion-skips-live": (
         "A read counts a live event as deleted",

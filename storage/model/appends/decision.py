@@ -195,8 +195,8 @@ def decide(
             first_number = (numbers.get(tag) or log.tag(tag)[0]) + 1
             numbers[tag] = first_number + count - 1
         decided.append(Part(stream, version + 1, count, first_id, first_number, types, chunk_heads(chunks)))
-        for _, _, _, packed in chunks:
-            data.append(packed)
+        for chunk in chunks:
+            data.append(chunk.data)
     if request.labels:
         decided = [with_content(p, p.chunks, own) for p, own in zip(decided, request.labels, strict=True)]
     # `keeping` advances a mark that flags the append, so that its ids outlast the deduplication window.

@@ -1,5 +1,6 @@
 """Chunks: splitting, packing, validation of untrusted chunks, and the bounded cost of a malicious one."""
 
+import copy
 import json
 from collections.abc import Sequence
 from random import Random
@@ -404,7 +405,7 @@ def test_a_stored_chunk_must_hold_its_declared_number_of_events() -> None:
     (chunk,) = pack_events(some(2))
     for count in (1, 3):
         with pytest.raises(Corrupt, match=f"2 events .* {count}$"):
-            unpack_chunk(chunk._replace(count=count))
+            unpack_chunk(copy.replace(chunk, count=count))
 
 
 def test_checking_a_chunk_costs_its_own_size() -> None:
@@ -422,7 +423,7 @@ def test_a_corrupt_chunk_is_rejected_or_still_decodes_to_events(
     for chunk in pack_events(events):
         raw = bytearray(chunk.data)
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
-        damaged = chunk._replace(data=bytes(raw))
+        damaged = copy.replace(chunk, data=bytes(raw))
         try:
             found = check(damaged)
         except InvalidRequest:
@@ -474,7 +475,7 @@ def test_corrupt_stored_content_is_reported() -> None:
     events = some(2)
     (chunk,) = pack_events(events)
     with pytest.raises(Corrupt):
-        same_content([chunk._replace(data=b"\xc1" * len(chunk.data))], [chunk])
+        same_content([copy.replace(chunk, data=b"\xc1" * len(chunk.data))], [chunk])
 
 
 @pytest.mark.parametrize("value", ["OrderPlaced", "order.placed", "shop.orders:Order.Placed", "é" * 64])

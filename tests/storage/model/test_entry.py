@@ -362,7 +362,7 @@ def test_too_many_appends_for_one_entry() -> None:
     assert (
         len(decode_entry(signed({"count": 0}, msgpack.packb([none] * APPENDS_MAX))).appends) == APPENDS_MAX
     )
-    with pytest.raises(Corrupt, match="more than"):
+    with pytest.raises(Corrupt, match=str(APPENDS_MAX)):
         decode_entry(signed({"count": 0}, msgpack.packb([none] * (APPENDS_MAX + 1))))
 
 

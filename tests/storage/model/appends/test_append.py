@@ -1,5 +1,6 @@
 """The append decision, tested over a log of dictionaries."""
 
+import copy
 from typing import Any
 
 import pytest
@@ -389,7 +390,7 @@ def test_a_retry_of_a_corrupt_append_fails() -> None:
     (chunk,) = wanted.parts[0].chunks
     entry = log_with(wanted).entries[0]
     with pytest.raises(Corrupt):
-        result_of_retry(wanted, entry.stored(0), [[chunk._replace(data=b"\xc1" * len(chunk.data))]])
+        result_of_retry(wanted, entry.stored(0), [[copy.replace(chunk, data=b"\xc1" * len(chunk.data))]])
 
 
 @pytest.mark.pure
