@@ -501,6 +501,7 @@ def _build_timers(base: _Base, suspension: Suspension) -> Timers:
         context.settings.limits,
         background=base.background,
         quarantine=base.driver.quarantine,
+        namespaces=lambda: context.users().namespaces,
         steady_us=context.clocks.steady,
         earliest_us=base.earliest_us,
         timestamp_us=base.timestamp_us,

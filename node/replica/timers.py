@@ -2,13 +2,16 @@
 
 A round reads the streams that are due from the committed log (`storage.reading.timers`), and passes them to
 `storage.upkeep.firing`. Each partition has its own round, so one without a quorum delays no other.
+With namespaces, each share of a partition has one (`storage.reading.timer_shares`), and the shares of a
+namespace fire through one `FiringWindow`.
 
 Every replica also counts its pending and overdue timers, so that any node can report them. It counts again
 only after a commit, or once a timer is overdue. Nothing runs in a store without timers and labels.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,6 +21,7 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.membership.status import TimerCounts
 from allsource.cluster.shell.replica import Replica
 from allsource.config.schema import Limits
+from allsource.node.namespaces.firing_window import FiringWindow
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import NodeEngine, SubmitSystem
@@ -26,7 +30,16 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.deletion.retention import SUSPENSION
 from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.history import CONTINUED
-from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, due_count, pending_count
+from allsource.storage.model.stream_names.namespaces import Namespaces
+from allsource.storage.reading.timer_shares import Owners, SharedQueue
+from allsource.storage.reading.timers import (
+    MARKS_AT_ONCE,
+    NEVER,
+    QueuePage,
+    TimerQueue,
+    due_count,
+    pending_count,
+)
 from allsource.storage.upkeep.firing import TimerFiring
 
 OVERDUE_US = 1_000_000
@@ -34,11 +47,25 @@ OVERDUE_US = 1_000_000
 PAUSE_US = 1_000_000
 """The pause between two counts, and after a failure."""
 OVERDUE_STREAMS_MAX = 256
-"""The most streams of a partition whose overdue timers are counted."""
+"""The most streams of a partition and a namespace whose overdue timers are counted."""
 _NO_CLOCK = (
     "the cluster has other machines, and none has reported its clock, so this node cannot confirm that they"
     " are due. Start another machine, or apply a config file without the missing ones"
 )
+
+
+type _Share = str | None
+"""A namespace, or None for `SharedQueue.main`."""
+
+
+@dataclass(slots=True)
+class _Round:
+    """The last round of one share."""
+
+    seen_commit: int = 0
+    """The commit index when it started."""
+    next_us: int = NEVER
+    """When the next stream is due."""
 
 
 @dataclass(slots=True)
@@ -47,19 +74,20 @@ class _Partition:
 
     role: tuple[object, int]
     """The Raft group, and the term in which this node leads it, or 0."""
-    queue: TimerQueue
-    counts: TimerCounts = field(default_factory=TimerCounts)
+    queue: SharedQueue
+    counted_queue: SharedQueue
+    """A count reads by another clock than a round, so it needs its own shares."""
+    pending: int = 0
+    overdue: dict[str, TimerCounts] = field(default_factory=dict)
+    """By namespace, without `pending`."""
     counted_commit: int = 0
     """The commit index when the last complete count started."""
     recount_us: int = 0
-    """Without another commit, `counts` holds until this timestamp."""
-    tasks: dict[str, asyncio.Task[None]] = field(default_factory=dict)
-    resume_us: dict[str, int] = field(default_factory=dict)
+    """Without another commit, the counts hold until this timestamp."""
+    tasks: dict[object, asyncio.Task[None]] = field(default_factory=dict)
+    resume_us: dict[object, int] = field(default_factory=dict)
     """By the kind of work, the time of the monotonic clock before which it does not start."""
-    seen_commit: int = 0
-    """The commit index when the last round started."""
-    next_us: int = NEVER
-    """When the next stream is due, as of that round."""
+    rounds: defaultdict[_Share, _Round] = field(default_factory=lambda: defaultdict(_Round))
     failure: str = ""
     """The error code of the last round, if it failed."""
 
@@ -67,7 +95,7 @@ class _Partition:
 class Timers:
     """The timers of one node."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         storage: Storage,
         replica: Replica,
@@ -78,6 +106,7 @@ class Timers:
         *,
         background: Background,
         quarantine: Callable[[int, Corrupt], None],
+        namespaces: Callable[[], Namespaces],
         steady_us: Callable[[], int],
         earliest_us: Callable[[], int],
         timestamp_us: Callable[[], int],
@@ -89,8 +118,9 @@ class Timers:
         self._replica = replica
         self._hosted = hosted
         self._suspension = suspension
-        engine = NodeEngine(submit, storage.partition_count)
-        self._firing = TimerFiring(engine, limits, steady_us, PAUSE_US, self._firing_failed)
+        self._engine, self._limits = NodeEngine(submit, storage.partition_count), limits
+        self._firings: dict[_Share, TimerFiring] = {}
+        self._namespaces, self._owners = namespaces, Owners(namespaces())
         self._background = background
         self._quarantine = quarantine
         self._steady_us = steady_us
@@ -100,30 +130,37 @@ class Timers:
         self._failures = LogBackoff(steady_us)
         self._no_clock = LogBackoff(steady_us)
         self._partitions: dict[int, _Partition] = {}
-        self._turn = asyncio.Lock()
-        """Only one page of all partitions is read in a loop iteration."""
+        self._turns: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """Each kind of work reads only one page of all partitions in a loop iteration."""
         self._is_suspended: bool | None = None
         """None until a round has asked. False is final, because only a restore suspends timers."""
 
     @property
     def fired(self) -> int:
         """How many timers this node has fired."""
-        return self._firing.fired
+        return sum(firing.fired for firing in self._firings.values())
+
+    def fired_in(self, namespace: str) -> int:
+        """The part of `fired` in a namespace."""
+        return firing.fired if (firing := self._firings.get(namespace)) else 0
 
     def counts(self) -> TimerCounts:
         """The timers in this node's replicas, as counted within the last seconds."""
-        every = [state.counts for state in self._partitions.values()]
+        states = self._partitions.values()
         reasons = (self._reason_to_wait(*each) for each in self._partitions.items())
-        return TimerCounts(
-            pending=sum(counts.pending for counts in every),
-            overdue=sum(counts.overdue for counts in every),
-            late_ms=max((counts.late_ms for counts in every), default=0),
+        return _sum(
+            [counts for state in states for counts in state.overdue.values()],
+            pending=sum(state.pending for state in states),
             waiting=next(filter(None, reasons), ""),
         )
 
+    def overdue_in(self, namespace: str) -> TimerCounts:
+        """The part of `counts` that is overdue in a namespace, or with "" outside them."""
+        return _sum(filter(None, [state.overdue.get(namespace) for state in self._partitions.values()]))
+
     def _reason_to_wait(self, partition: int, state: _Partition) -> str:
         """Why the partition's overdue timers cannot fire, for operators. It names no stream."""
-        if not state.counts.overdue:
+        if not state.overdue:
             return ""
         if self._replica.core.leader_of(partition) is None:
             return f"partition {partition} has no leader"
@@ -141,6 +178,8 @@ class Timers:
         """Start the rounds and counts that are due."""
         if not self._storage.has_format_4:
             return
+        if (namespaces := self._namespaces()) is not self._owners.namespaces:
+            self._declare(namespaces)
         now_us, timestamp_us = self._earliest_us(), self._timestamp_us()
         for partition in range(self._storage.partition_count):
             if (state := self._state_of(partition)) is None:
@@ -149,10 +188,12 @@ class Timers:
                 continue
             if commit != state.counted_commit or timestamp_us >= state.recount_us:
                 self._start(partition, state, self._count)
-            is_due = state.role[1] and (commit != state.seen_commit or now_us >= state.next_us)
-            if is_due and not self._firing.holds_back(partition):
-                self._start(partition, state, self._fire)
-            if state.role[1] and not now_us and state.counts.overdue and self._no_clock.holds():
+            if not state.role[1]:
+                continue
+            self._start_rounds(partition, state, now_us)
+            if namespaces and state.pending > MARKS_AT_ONCE:
+                self._start(partition, state, self._look_ahead)
+            if not now_us and state.overdue and self._no_clock.holds():
                 self._log.warning("timers are postponed", partition=partition, reason=_NO_CLOCK)
 
     def stop(self) -> None:
@@ -160,37 +201,67 @@ class Timers:
         for partition in list(self._partitions):
             self._forget(partition)
 
+    def _declare(self, namespaces: Namespaces) -> None:
+        """Other prefixes need new shares. Another quota does not."""
+        before, now = (
+            {each.name: each.prefixes for each in one} for one in (self._owners.namespaces, namespaces)
+        )
+        if before == now:
+            self._owners.namespaces = namespaces
+        else:
+            self._owners = Owners(namespaces)
+
     def _state_of(self, partition: int) -> _Partition | None:
         group, replica = self._hosted.get(partition), self._replica
         role = group, replica.core.term_of(partition) if replica.is_leader(partition) else 0
-        state = self._partitions.get(partition)
-        if state is None or state.role != role:
-            self._forget(partition)
-            if group is None:
-                return None
-            counts = state.counts if state is not None else TimerCounts()
-            state = self._partitions[partition] = _Partition(
-                role, TimerQueue(self._storage, partition), counts
-            )
+        before = self._partitions.get(partition)
+        if before is not None and before.role == role and before.queue.owners is self._owners:
+            return before
+        self._forget(partition)
+        if group is None:
+            return None
+        new_queue = partial(SharedQueue, self._storage, partition, self._owners)
+        queue = new_queue()
+        state = _Partition(role, queue, new_queue() if self._owners.namespaces else queue)
+        if before is not None:
+            state.pending, state.overdue = before.pending, before.overdue
+        self._partitions[partition] = state
         return state
 
     def _forget(self, partition: int) -> None:
         if (state := self._partitions.pop(partition, None)) is not None:
-            self._firing.abandon(partition)
+            for firing in self._firings.values():
+                firing.abandon(partition)
             for task in state.tasks.values():
                 task.cancel()
 
+    def _firing_of(self, share: _Share) -> TimerFiring:
+        if share not in self._firings:
+            engine = self._engine if share is None else FiringWindow(self._engine)
+            self._firings[share] = TimerFiring(
+                engine, self._limits, self._steady_us, PAUSE_US, self._firing_failed
+            )
+        return self._firings[share]
+
+    def _start_rounds(self, partition: int, state: _Partition, now_us: int) -> None:
+        commit = self._replica.commit_index(partition)
+        for share in (None, *state.queue.shares):
+            last = state.rounds[share]
+            is_due = commit != last.seen_commit or now_us >= last.next_us
+            if is_due and not self._firing_of(share).holds_back(partition):
+                self._start(partition, state, self._fire, share)
+
     def _start(
-        self, partition: int, state: _Partition, work: Callable[[int, _Partition], Awaitable[int]]
+        self, partition: int, state: _Partition, work: Callable[..., Awaitable[int]], *arguments: _Share
     ) -> None:
-        kind = work.__name__
+        kind = work.__name__, *arguments
         if kind in state.tasks or self._steady_us() < state.resume_us.get(kind, 0):
             return
 
         async def run() -> None:
             pause_us = PAUSE_US
             try:
-                pause_us = await work(partition, state)
+                pause_us = await work(partition, state, *arguments)
             except Exception as error:
                 (self._firing_failed if work == self._fire else self._failed)(partition, error)
             del state.tasks[kind]
@@ -211,40 +282,65 @@ class Timers:
         elif self._failures.holds():
             self._log.warning("timers are postponed", partition=partition, reason=error.message)
 
-    async def _pages(self, partition: int, state: _Partition, now_us: int) -> AsyncGenerator[QueuePage]:
-        def read(after: str) -> QueuePage | None:
-            if self._hosted.get(partition) is not state.role[0]:
-                return None
-            return state.queue.page(self._replica.commit_index(partition), now_us, after)
+    async def _read[T](
+        self, partition: int, state: _Partition, kind: object, step: Callable[[int], T]
+    ) -> T | None:
+        """Call `step` with the commit index, in its turn. None if the replica is gone."""
 
+        def read() -> T | None:
+            is_hosted = self._hosted.get(partition) is state.role[0]
+            return step(self._replica.commit_index(partition)) if is_hosted else None
+
+        async with self._turns[kind]:
+            await asyncio.sleep(0)
+        return await self._background.run(read)
+
+    async def _pages(
+        self, partition: int, state: _Partition, kind: object, queue: TimerQueue, now_us: int
+    ) -> AsyncGenerator[QueuePage]:
         after = ""
-        while True:
-            async with self._turn:
-                await asyncio.sleep(0)
-            if (page := await self._background.run(read, after)) is None:
-                return
+        while page := await self._read(
+            partition, state, kind, partial(queue.page, now_us=now_us, after=after)
+        ):
             yield page
             if not (after := page.next_after):
                 return
 
-    async def _fire(self, partition: int, state: _Partition) -> int:
+    async def _look_ahead(self, partition: int, state: _Partition) -> int:
+        """Returns the pause after it."""
+        step = partial(self._owners.look_ahead, self._storage, partition, now_us=self._timestamp_us())
+        after: str | None = ""
+        while after := await self._read(partition, state, self._look_ahead, partial(step, after=after)):
+            pass
+        return PAUSE_US
+
+    async def _fire(self, partition: int, state: _Partition, share: _Share) -> int:
         """One round. Returns the pause after it."""
-        now_us = self._earliest_us()
-        state.seen_commit, state.next_us = self._replica.commit_index(partition), 0
+        now_us, firing, was_due = self._earliest_us(), self._firing_of(share), False
+        queue = state.queue.main if share is None else state.queue.shares[share]
+        this = state.rounds[share] = _Round(self._replica.commit_index(partition), 0)
 
         async def due() -> AsyncGenerator[QueuePage]:
-            async for page in self._pages(partition, state, now_us):
-                yield state.queue.with_start(page)
-                if page.due and self._firing.holds_back(partition):
+            nonlocal was_due
+            async for page in self._pages(partition, state, share, queue, now_us):
+                if share is None and state.queue.shares:
+                    self._start_rounds(partition, state, now_us)
+                was_due |= bool(page.due)
+                yield queue.with_start(page)
+                if page.due and firing.holds_back(partition):
                     return
 
-        next_us = await self._firing.round(due(), now_us, partial(self._must_wait, partition))
+        next_us = await firing.round(due(), now_us, partial(self._must_wait, partition))
         if next_us is None:
             if self._failures.holds():
                 self._log.warning("timers are postponed", partition=partition, reason=SUSPENSION)
             return PAUSE_US
-        state.next_us = next_us
-        if self._firing.is_healthy(partition):
+        this.next_us = next_us
+        if share is not None and not was_due:
+            state.queue.close(share)
+            del state.rounds[share]
+            state.rounds[None].seen_commit = 0
+        if all(self._firing_of(each).is_healthy(partition) for each in state.rounds):
             state.failure = ""
         return 0
 
@@ -260,20 +356,38 @@ class Timers:
     async def _count(self, partition: int, state: _Partition) -> int:
         """Update the partition's counts. Returns the pause after that, which grows with the work."""
         now_us, commit = self._timestamp_us(), self._replica.commit_index(partition)
-        streams, overdue, oldest_us, next_us = 0, 0, now_us, 0
-        async with aclosing(self._pages(partition, state, now_us - OVERDUE_US)) as pages:
-            async for page in pages:
-                for timers, _ in page.due:
-                    overdue += due_count(timers, now_us - OVERDUE_US)
-                    oldest_us = min(oldest_us, timers.queued_us)
-                next_us = page.next_us
-                if (streams := streams + len(page.due)) >= OVERDUE_STREAMS_MAX:
-                    break
+        shared, overdue, streams, next_us = state.counted_queue, {}, 0, NEVER
+
+        async def count(queue: TimerQueue, namespace: str) -> None:
+            nonlocal streams, next_us
+            found, due_us = [], now_us - OVERDUE_US
+            async with aclosing(self._pages(partition, state, self._count, queue, due_us)) as pages:
+                async for page in pages:
+                    found += [
+                        TimerCounts(
+                            overdue=due_count(timers, due_us), late_ms=(now_us - timers.queued_us) // 1000
+                        )
+                        for timers, _ in page.due
+                    ]
+                    next_us = min(next_us, page.next_us)
+                    if len(found) >= OVERDUE_STREAMS_MAX:
+                        break
+            if found:
+                overdue[namespace], streams = _sum(found), max(streams, len(found))
+
+        await count(shared.main, "")
+        for namespace, share in list(shared.shares.items()):
+            await count(share, namespace)
+            if namespace not in overdue:
+                shared.close(namespace)
         if self._hosted.get(partition) is state.role[0]:
-            state.counts = TimerCounts(
-                pending=pending_count(self._storage, partition, self._replica.commit_index(partition)),
-                overdue=overdue,
-                late_ms=(now_us - oldest_us) // 1000,
-            )
+            state.pending = pending_count(self._storage, partition, self._replica.commit_index(partition))
+            state.overdue = overdue
             state.counted_commit, state.recount_us = commit, 0 if streams else next_us + OVERDUE_US
         return PAUSE_US * (1 + 4 * streams // OVERDUE_STREAMS_MAX)
+
+
+def _sum(parts: Iterable[TimerCounts], pending: int = 0, waiting: str = "") -> TimerCounts:
+    every = list(parts)
+    overdue, late_ms = sum(each.overdue for each in every), max((each.late_ms for each in every), default=0)
+    return TimerCounts(pending=pending, overdue=overdue, late_ms=late_ms, waiting=waiting)

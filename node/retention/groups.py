@@ -1,6 +1,8 @@
-"""Which streams a consumer group without a filter can follow (rule 148)."""
+"""Which streams a consumer group can hold back (rule 148)."""
 
 from allsource.node.admission.users import Users
+from allsource.storage.model.stream_names.namespaces import Namespaces, overlap
+from allsource.storage.upkeep.holders import Holder
 
 
 def default_prefixes(users: Users, group: str) -> tuple[str, ...]:
@@ -13,3 +15,12 @@ def default_prefixes(users: Users, group: str) -> tuple[str, ...]:
         return ("",)
     readable = {prefix for user in members for prefix in user.rights.read_streams.beginnings}
     return tuple(sorted(readable.union(namespace.stream_prefixes if namespace else ())))
+
+
+def may_hold(namespaces: Namespaces, holder: Holder, prefix: str) -> bool:
+    """Whether it can hold back a stream with this prefix. A group may have parked events from before its
+    filter, anywhere in its namespace."""
+    namespace = namespaces.owning(holder.name)
+    return namespace is None or any(
+        overlap(prefix, each) for each in (*holder.within, *namespace.stream_prefixes)
+    )

@@ -5,6 +5,7 @@ submits the truncations of the partitions that it leads as any client would.
 
 Each policy has a *pass* of its own, and the passes take turns. A long one continues in the next rounds,
 which start new passes for the other policies. A change restarts only the passes that it concerns.
+The passes of a namespace share one turn, and read no group of another that cannot hold their events.
 
 Until the first policy is set, a node with a replica of the policies' partition makes no request.
 """
@@ -24,7 +25,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.admission.users import Users
 from allsource.node.observe.log_backoff import LogBackoff
-from allsource.node.retention.groups import default_prefixes
+from allsource.node.retention.groups import default_prefixes, may_hold
 from allsource.node.retention.local_logs import SLICE_US, Hosted, LocalLogs
 from allsource.node.retention.suspension import Suspension
 from allsource.storage.concurrency.tasks import gather_all
@@ -39,6 +40,7 @@ from allsource.storage.model.cleanup.retention_plan import (
 from allsource.storage.model.cleanup.retention_plan import Hold as Hold
 from allsource.storage.model.deletion.retention import (
     Policies,
+    RetentionPolicy,
     StoredPolicies,
     policy_for,
     policy_scope,
@@ -50,7 +52,7 @@ from allsource.storage.model.recovery.forced import RESTORED
 from allsource.storage.model.stream_names.groups import (
     mark_of_group,
 )
-from allsource.storage.upkeep.holders import Holders
+from allsource.storage.upkeep.holders import Holder, Holders, Positions
 from allsource.storage.upkeep.logs import Logs
 from allsource.storage.upkeep.retention import (
     BATCH,
@@ -105,7 +107,7 @@ class Retention:
         self._hosted, self._steady_us = replica.core.groups, local.steady_us
         self._earliest_us = earliest_us
         self._timestamp_us = timestamp_us
-        self._log = log
+        self._log, self._users = log, users
         self._new_holders = partial(Holders, engine, lambda group: default_prefixes(users(), group))
         bounds = dict.fromkeys(range(engine.partition_count), NUMBER_MAX)
         truncate = LogTruncation(
@@ -256,13 +258,21 @@ class Retention:
         failure: AllsourceError | None = None
         is_current = True
         while self._passes and self._steady_us() < until_us:
+            running = self._passes.popleft()
             try:
-                is_current &= await self._take_turn(self._passes.popleft())
+                is_current &= await self._take_turn(running)
             except AllsourceError as error:
                 failure = error
+            self._passes = self._with_last(running.prefix)
         if failure is not None:
             raise failure
         return is_current
+
+    def _with_last(self, prefix: str) -> deque[_Running]:
+        """The passes, with those of this prefix's namespace after all others."""
+        owning = self._users().namespaces.owning
+        served = owning(prefix)
+        return deque(sorted(self._passes, key=lambda each: owning(each.prefix) is served))
 
     async def _start_passes(self) -> None:
         """Start a pass for each policy that is due and has none. A changed one starts again."""
@@ -277,24 +287,41 @@ class Retention:
         planner, self._cached_groups = self._planner, self._local.hosted()
         self._forget_changed(policies)
         logs = self._local.of(hosted)
-        groups = await self._expiry.holders.positions(logs) if waits_for_groups(policies) else {}
+        holders = await self._expiry.holders.listed(logs) if waits_for_groups(policies) else []
         await logs.pause()
-        # Followers plan too if a group can hold events back, so that every node's status names the group.
-        partitions = [p for p in hosted if groups.get(p) or self._replica.is_leader(p)]
         running, now = {each.prefix for each in self._passes}, self._steady_us()
         for policy in planner.policies:
             if policy.prefix not in running and now >= self._pass_at.get(policy.prefix, now):
-                exact = policy.prefix in self._needs_exact
-                steps = planner.round(
-                    self._earliest_us(),
-                    logs.bounds,
-                    partitions=partitions,
-                    groups=groups,
-                    exact=exact,
-                    only=policy,
-                )
-                work = Pass(policies, self._in_slices(steps, logs), groups)
+                groups: Positions = {partition: [] for partition in hosted}
+                work = Pass(policies, self._steps(planner, policy, logs, holders, groups), groups)
                 self._passes.append(_Running(policy.prefix, now, work))
+
+    async def _steps(
+        self,
+        planner: RetentionPlanner,
+        policy: RetentionPolicy,
+        logs: Logs,
+        holders: list[Holder],
+        groups: Positions,
+    ) -> Steps:
+        """One pass. It first fills in the `groups`."""
+        now_us, exact = self._earliest_us(), policy.prefix in self._needs_exact
+        until_us = self._steady_us() + SLICE_US
+        for holder in holders if policy.wait_for_groups else ():
+            if may_hold(self._users().namespaces, holder, policy.prefix):
+                await holder.add_to(groups)
+            if self._steady_us() >= until_us:
+                yield Signal.TURN
+                await logs.pause()
+                until_us = self._steady_us() + SLICE_US
+        await logs.pause()
+        # Followers plan too if a group can hold events back, so that every node's status names the group.
+        partitions = [p for p in logs.partitions if groups[p] or self._replica.is_leader(p)]
+        steps = planner.round(
+            now_us, logs.bounds, partitions=partitions, groups=groups, exact=exact, only=policy
+        )
+        async for step in self._in_slices(steps, logs):
+            yield step
 
     def _forget_changed(self, policies: Policies) -> None:
         """End the passes of changed and removed policies. The next pass of a changed one is exact."""

@@ -13,6 +13,7 @@ Modules
     committed     finds the end of a stream or tag as of a log index or a time
     ids           finds events by their id
     timers        finds a stream's timers, and the streams that are due
+    timer_shares  reads the streams that are due by namespace
     taking        finds the types of the events that a deletion takes
     log_view      the log as its writer must see it to decide an append, including unwritten appends
     entries       a cache of decoded log entries

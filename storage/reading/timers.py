@@ -38,7 +38,7 @@ from allsource.storage.pacing import Interrupted, pacer_of
 NEVER = INDEX_MAX
 STALE_MAX = 256
 """After this many stale marks, the start of the queue is worth storing."""
-_MARKS_AT_ONCE = 64
+MARKS_AT_ONCE = 64
 _SLOW_PAGE_STREAMS = 8
 """On a slow disk, this many due streams fire without waiting for the rest of their page."""
 _PAGE_MARKS = 256
@@ -281,7 +281,7 @@ def timer_page(
             page.names = (
                 [stream_mark(stream)] if stream else log.mark_names(partition, prefix, start, _PAGE_MARKS)
             )
-        page.extend(_Records(log, partition, point, page.decoded), None if by_time else changed_after)
+        page.extend(RecordLookups(log, partition, point, page.decoded), None if by_time else changed_after)
 
     new = _PageSoFar(point, DecodedRecords(log, partition, ahead=ahead))
     page = pacer_of(log).recall(partition, ("timers", after, stream), new)
@@ -319,7 +319,7 @@ class _PageSoFar:
     def is_full(self) -> bool:
         return self._bytes >= _PAGE_BYTES or self.decoded.has_read_much
 
-    def extend(self, records: _Records, changed_after: int | None) -> None:
+    def extend(self, records: RecordLookups, changed_after: int | None) -> None:
         """Examine the remaining `names`, until the page is full."""
         while self.examined < len(self.names) and not self.is_full:
             if (found := records.pending(self.names[self.examined], changed_after)) is not None:
@@ -333,7 +333,7 @@ def _queue_start(log: Storage, partition: int, bound: int) -> str:
     return queue_at(0 if mark is None else mark.position)
 
 
-class _Records:
+class RecordLookups:
     """Looks up records as of one point. Streams that are due together were often set in one entry."""
 
     def __init__(
@@ -451,24 +451,27 @@ class TimerQueue:
             self._after = max(self._stored, min(self._after, queue_at(self._bound_us)))
             self._bound = bound
         is_at_start = after <= self._after
-        names = log.mark_names(partition, QUEUE_MARKS, max(after, self._after), _MARKS_AT_ONCE)
-        due, records = DueStreams(now_us), _Records(log, partition, TimersAsOf(bound), self._decoded)
+        names = log.mark_names(partition, QUEUE_MARKS, max(after, self._after), MARKS_AT_ONCE)
+        due, records = DueStreams(now_us), RecordLookups(log, partition, TimersAsOf(bound), self._decoded)
         for at, name in enumerate(names):
             if (time_us := queued_at(name)) > now_us:
                 return QueuePage(due.streams, "", time_us)
             try:
-                found = records.pending(name)
+                found = self._pending(records, name)
             except Interrupted:
                 if len(due.streams) < _SLOW_PAGE_STREAMS:
                     raise
                 return QueuePage(due.streams, names[at - 1])
             if found is not None:
                 due.add(found[0], found[1])
-                if due.is_full or records.decoded.has_read_much:
-                    return QueuePage(due.streams, name)
             elif is_at_start and not due.streams:
                 self._skip_stale(name)
-        return QueuePage(due.streams, names[-1] if len(names) == _MARKS_AT_ONCE else "")
+            if due.is_full or records.decoded.has_read_much:
+                return QueuePage(due.streams, name)
+        return QueuePage(due.streams, names[-1] if len(names) == MARKS_AT_ONCE else "")
+
+    def _pending(self, records: RecordLookups, name: str) -> tuple[bytes, int, int] | None:
+        return records.pending(name)
 
     def _skip_stale(self, name: str) -> None:
         if self._dated_bound != self._bound:  # not for each new bound, whose entry can be large
@@ -482,5 +485,18 @@ class TimerQueue:
         if self._stale_count < STALE_MAX:
             return 0
         self._stale_count = 0
-        time_us = min(queued_at(self._after), self._bound_us)
+        time_us = self.stale_before_us()
         return time_us if queue_at(time_us) > self._stored else 0
+
+    def stale_before_us(self) -> int:
+        """All marks before this time are stale, and will stay so."""
+        return min(queued_at(self._after), self._bound_us)
+
+    def start_at(self, other: TimerQueue) -> None:
+        """Pass over the marks that another queue of this log has passed over."""
+        self._after, self._bound_us = other._after, other._bound_us
+        self._stored, self._bound = other._stored, other._bound
+
+    def cover(self, other: TimerQueue) -> None:
+        """Go back to the first mark that another queue of this log has not passed over for good."""
+        self._after = max(self._stored, min(self._after, other._after, queue_at(other._bound_us)))

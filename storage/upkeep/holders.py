@@ -11,6 +11,8 @@ parked events: the caller fixes them first, and all other reads are linearizable
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing
+from dataclasses import dataclass
+from functools import partial
 from itertools import batched
 from typing import Protocol
 
@@ -62,6 +64,23 @@ class Marks(Protocol):
         """The position of a tag's last event up to this number; 0 if there is none."""
 
 
+@dataclass(slots=True)
+class Holder:
+    """A group or a follower, which can follow the streams with the prefixes `within`."""
+
+    name: str
+    within: tuple[str, ...]
+    _read: Callable[[], Awaitable[dict[int, GroupPosition]]]
+    _positions: dict[int, GroupPosition] | None = None
+
+    async def add_to(self, found: Positions) -> None:
+        """Add its positions, which it reads once."""
+        if self._positions is None:
+            self._positions = await self._read()
+        for partition, position in self._positions.items():
+            found[partition].append(position)
+
+
 class Holders:
     """The reader of one engine. It reads a group's streams only as far as they have changed, and serves one
     caller at a time. Each call raises the errors of the engine."""
@@ -80,21 +99,35 @@ class Holders:
 
     async def positions(self, marks: Marks) -> Positions:
         """Who holds events back in each partition of the marks."""
-        infos, count = await streams_of_groups(self._engine), self._engine.partition_count
         found: Positions = {partition: [] for partition in marks.partitions}
-        for group, within in (await self._groups_with(infos)).items():
-            for partition, positions in found.items():
-                position = await marks.position(partition, group, within)
+        for holder in await self.listed(marks):
+            await holder.add_to(found)
+        return found
+
+    async def listed(self, marks: Marks) -> list[Holder]:
+        """The groups and followers, for a caller that needs the positions of only some."""
+        infos, count = await streams_of_groups(self._engine), self._engine.partition_count
+
+        async def of_group(group: str, within: tuple[str, ...]) -> dict[int, GroupPosition]:
+            found = {}
+            for partition in marks.partitions:
+                found[partition] = await marks.position(partition, group, within)
                 if links := infos.get(parked_stream(group, partition, count)):
                     parked = self._parked.setdefault(links.stream, _Parked())
                     await parked.follow(Paced(self._engine, marks.pause), links)
-                    position = position._replace(parked=parked.versions)
-                positions.append(position)
-        for follower, home, own in self._followers(await marks.names(MARKS)):
-            if home in found:
-                number = (await mark(self._engine, own, follower.mark)).position % TAG_NUMBERS
-                found[home].append(follower.at(await marks.position_of(home, follower.source, number)))
-        return found
+                    found[partition] = found[partition]._replace(parked=parked.versions)
+            return found
+
+        async def of_follower(follower: Follower, home: int, own: int) -> dict[int, GroupPosition]:
+            number = (await mark(self._engine, own, follower.mark)).position % TAG_NUMBERS
+            return {home: follower.at(await marks.position_of(home, follower.source, number))}
+
+        groups = (await self._groups_with(infos)).items()
+        return [Holder(group, within, partial(of_group, group, within)) for group, within in groups] + [
+            Holder(follower.mark, (follower.prefix,), partial(of_follower, follower, home, own))
+            for follower, home, own in self._followers(await marks.names(MARKS))
+            if home in marks.partitions
+        ]
 
     def _followers(self, names: list[tuple[int, str]]) -> list[tuple[Follower, int, int]]:
         """Each follower with the partition of its source, and its own."""

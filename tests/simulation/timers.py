@@ -21,6 +21,7 @@ from allsource.node.requests.background import Background
 from allsource.storage.model import timers
 from allsource.storage.model.deletion.retention import StoredPolicies
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespace, Namespaces
 from allsource.storage.model.timer_rules import timed_append
 from allsource.storage.model.timer_state import timer_records, timer_updates
 from allsource.storage.reading import timers as reading
@@ -45,6 +46,8 @@ ROUNDS = 6
 POLL_US = 20_000
 STALE_MAX = 4
 """Replaces the default, so that leaders store the start of the queue within a run."""
+TEAMS = Namespaces(Namespace(f"team-{number}", (f"timed-{number}-",)) for number in range(2))
+"""The namespaces in half of the runs. Further writers are outside them."""
 
 
 class TimedOrders(Programs):
@@ -113,6 +116,7 @@ class TimedOrders(Programs):
             self.plan.limits_of(node.number),
             background=Background(NodeLog(node)),  # type: ignore[arg-type]
             quarantine=lambda _, damage: self.exception(damage.message),
+            namespaces=lambda: TEAMS if self.plan.seed % 2 else NO_NAMESPACES,
             steady_us=node.clock,
             earliest_us=lambda: self.world.now,
             timestamp_us=lambda: self.world.now,

@@ -215,7 +215,7 @@ class TimerLogContract:
     @pytest.mark.parametrize("seed", range(2))
     def test_the_queue_finds_what_is_due_whatever_is_scavenged(self, storage, seed, monkeypatch):
         """A follower gets each entry late, and so as the leader has scavenged it."""
-        for name in ("STALE_MAX", "_MARKS_AT_ONCE", "_PAGE_MARKS"):
+        for name in ("STALE_MAX", "MARKS_AT_ONCE", "_PAGE_MARKS"):
             monkeypatch.setattr(reading, name, 3)
         writer, follower = TimerWriter(storage, seed), MemoryStorage(partition_count=PARTITIONS)
         for _ in range(8):

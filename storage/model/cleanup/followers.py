@@ -34,6 +34,11 @@ class Follower(NamedTuple):
         match = _MARK.fullmatch(mark)
         return cls(mark, match[1], match[2]) if match else None
 
+    @property
+    def prefix(self) -> str:
+        """What the streams of its source begin with."""
+        return f"{{{self.source}}}/"
+
     def at(self, position: int) -> GroupPosition:
         """The follower as a group that has handled its source's partition up to this position."""
-        return GroupPosition(self.mark, position, scope_of(f"{{{self.source}}}/"))
+        return GroupPosition(self.mark, position, scope_of(self.prefix))
