@@ -5,7 +5,7 @@ Each part of an append has its own labels.
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from allsource.storage.model.chunks import Chunk, PackedEvent, has_erased_event, unpack_chunks
+from allsource.storage.model.chunks import Chunk, PackedEvent, unpack_chunks
 from allsource.storage.model.entry import Part
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import JSON
@@ -32,20 +32,6 @@ def check_labels_in_steps(streams: Sequence[str], labels: Sequence[Sequence[str]
         if part_labels and is_system_stream(stream):
             raise InvalidRequest(f"{stream!r} is a system stream, whose events cannot have labels")
         yield
-
-
-def check_not_erased(
-    parts: Sequence[tuple[str, int, Sequence[Chunk]]], labels: Sequence[Sequence[str]]
-) -> None:
-    """Raise `InvalidRequest` if a part with labels contains an erased event, as when a program appends
-    events that it has read. Reads hide the labels of erased events, so nobody could find and erase those
-    labels."""
-    for (stream, _, chunks), part_labels in zip(parts, labels, strict=True):
-        if part_labels and any(map(has_erased_event, chunks)):
-            raise InvalidRequest(
-                f"an event for stream {stream!r} is the copy of an erased one, which cannot have labels;"
-                " leave it out, or append it without labels"
-            )
 
 
 def label_bytes(labels: Iterable[Iterable[str]]) -> int:

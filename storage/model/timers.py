@@ -22,7 +22,6 @@ from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import NewEvent, new_event_id
 from allsource.storage.model.labels import Labels, labels_of
 from allsource.storage.model.packing import Natural
-from allsource.storage.model.part_labels import check_not_erased
 from allsource.storage.model.partition import DOT_SEGMENTS, SYSTEM_PREFIX, check_name
 from allsource.storage.model.times import LAST_US, as_datetime, as_microseconds
 
@@ -212,7 +211,7 @@ def timers_of(
     (rule 125). The caller's objects are added to `given`. Raises `InvalidRequest`."""
     if isinstance(timers, Timer):
         timers = [timers]
-    if isinstance(timers, str | bytes) or not isinstance(timers, Iterable):
+    if isinstance(timers, (str, bytes)) or not isinstance(timers, Iterable):
         raise InvalidRequest(f"timers must be a list of Timer, not {describe_value(timers)}")
     listed = list(timers)
     if given is not None:
@@ -226,7 +225,7 @@ def _set_timer(stream: str, timer: object, where: str, inherited: tuple[str, ...
     check_name(timer.name, "a timer's name")
     due: object = timer.due
     event: object = timer.event
-    if not isinstance(due, datetime | timedelta):
+    if not isinstance(due, (datetime, timedelta)):
         raise InvalidRequest(f"{where}.due must be a datetime or a timedelta, not {describe_value(due)}")
     if not isinstance(event, NewEvent):
         raise InvalidRequest(
@@ -244,7 +243,7 @@ def _set_timer(stream: str, timer: object, where: str, inherited: tuple[str, ...
 
 def cancellations_of(stream: str, names: object) -> list[CancelTimer]:
     """The timers of a stream that a caller cancels. Raises `InvalidRequest`."""
-    if isinstance(names, str | bytes) or not isinstance(names, Iterable):
+    if isinstance(names, (str, bytes)) or not isinstance(names, Iterable):
         raise InvalidRequest(f"cancel_timers must be a list of names, not {describe_value(names)}")
     cancelled = [CancelTimer(stream, name, new_event_id()) for name in names]
     for cancellation in cancelled:
@@ -275,9 +274,9 @@ def check_timers(timers: Sequence[SetTimer], cancelled: Sequence[CancelTimer], b
         labels_of(f"the labels of timer {timer.name!r}", timer.labels)
         if len(timer.chunks) != 1 or timer.chunks[0].count != 1:
             raise InvalidRequest(f"timer {timer.name!r} must have exactly one event")
-        check_chunks(timer.chunks, events_max=1, event_bytes_max=bytes_max)
         # A caller may pass an erased event that it has read. With labels, the firing would be rejected.
-        check_not_erased([(timer.stream, 0, timer.chunks)], [timer.labels])
+        labelled = timer.stream if timer.labels else ""
+        check_chunks(timer.chunks, events_max=1, event_bytes_max=bytes_max, labelled=labelled)
         _check_due(timer.name, timer.due_us)
 
 

@@ -2,10 +2,12 @@
 
 import copy
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from allsource.config.schema import Limits
+from allsource.storage.model import chunks
 from allsource.storage.model.answers import AppendedStream
 from allsource.storage.model.appends.append import (
     STREAMS_MAX,
@@ -18,7 +20,14 @@ from allsource.storage.model.appends.append import (
 )
 from allsource.storage.model.appends.append_results import result_of, result_of_retry
 from allsource.storage.model.appends.decision import DuplicateIds, ExpectationFailed
-from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
+from allsource.storage.model.chunks import (
+    COMPRESS_FROM,
+    CheckedEvents,
+    Chunk,
+    PackedEvent,
+    pack_chunks,
+    pack_events,
+)
 from allsource.storage.model.deletion.deletions import SKIP_MAX, Deletion
 from allsource.storage.model.entry import Mark, NewAppend, Place, StoredAppend
 from allsource.storage.model.errors import (
@@ -30,7 +39,7 @@ from allsource.storage.model.errors import (
     WrongExpectedTag,
     WrongExpectedVersion,
 )
-from allsource.storage.model.events import BINARY, NewEvent
+from allsource.storage.model.events import BINARY, JSON, NewEvent, new_event_id
 from allsource.storage.model.expected import ANY
 from tests.storage.model.pure_log import (
     PureLog,
@@ -400,3 +409,24 @@ def test_the_parts_of_one_stream_share_the_check_of_its_name(monkeypatch: pytest
     parts = [AppendPart(stream, ANY, ()) for stream in ("{t}-a", "{t}-b") for _ in range(50)]
     partition_of_append(AppendRequest(tuple(parts)), 8)
     assert checked == ["{t}-a", "{t}-b"]
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("in_steps", [False, True])
+def test_only_a_labelled_part_refuses_an_erased_event_and_its_chunk_is_decompressed_once(
+    in_steps: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def check(*labels: tuple[str, ...]) -> None:
+        request = AppendRequest(both, labels=labels)
+        list(check_append_in_steps(request, Limits())) if in_steps else check_append(request, Limits())
+
+    def part(*last: PackedEvent) -> AppendPart:
+        return AppendPart("order-1", ANY, pack_chunks([NewEvent.json("Noted", "a" * COMPRESS_FROM), *last]))
+
+    both = part(), part((new_event_id(), "Noted", b"", b"", JSON))
+    decompress = Mock(wraps=chunks._decompressed_by_zstd)
+    monkeypatch.setattr(chunks, "_decompressed_by_zstd", decompress)
+    check(("customer:1",), ())
+    assert decompress.call_count == len(both)
+    with pytest.raises(InvalidRequest, match="erased"):
+        check((), ("customer:1",))
