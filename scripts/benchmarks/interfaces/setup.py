@@ -17,7 +17,8 @@ from scripts.benchmarks.interfaces.samples import SHORT, Sample, make_samples
 from scripts.benchmarks.shared import ONE_NODE, THREE_NODES, configure, running
 from tests.storage.postgres_server import PostgresServer
 
-type Kind = Literal["node", "database", "rocksdb", "memory"]
+type Kind = Literal["node", "database", "rocksdb", "memory", "directory", "memory_client"]
+"""A repository opens `rocksdb` and `memory`. The last two are the same stores, opened by a `Client`."""
 
 _NUMBERS = count()
 _POSTGRES_DEFAULTS = {"shared_buffers": "128MB", "full_page_writes": "on", "deadlock_timeout": "1s"}
@@ -35,11 +36,12 @@ class Store(NamedTuple):
     secret: str | None = None
     config: Path | None = None
     url: str = ""
+    is_repository: bool = False
 
     def client(self, served: Any = Client, embedded: Any = open_repository) -> Any:
-        return (
-            served(self.address, secret=self.secret, timeout_s=60) if self.pids else embedded(self.address)
-        )
+        if self.is_repository:
+            return embedded(self.address)
+        return served(self.address, secret=self.secret, timeout_s=60)
 
     def blocking_client(self) -> Any:
         return self.client(BlockingClient, BlockingRepository)
@@ -104,7 +106,8 @@ class Setup(AsyncExitStack):
         if kind == "node":
             return await self.enter_async_context(self.nodes())
         if kind != "database":
-            return Store("memory://" if kind == "memory" else f"rocksdb://{self.new_path()}")
+            address = "memory://" if kind.startswith("memory") else f"rocksdb://{self.new_path()}"
+            return Store(address, is_repository=kind in ("rocksdb", "memory"))
         server, name = await self.once("postgres", self._start_postgres), unique()
         server.psql(f"CREATE DATABASE {name}")
         pid = int((server.directory / "data/postmaster.pid").read_text().split()[0])

@@ -94,6 +94,7 @@ async def decoding(setup: Setup, n: int, cls: Any, plain: bool = False) -> Cost:
 @row("command.aggregate", "command.by_hand", CALLS, "call")
 @row("command.with_key", "command.by_hand", CALLS, "call", keyed=True)
 @row("pg.command", "command.aggregate", CALLS, "call", kind="database")
+@row("directory.command", "command.aggregate", CALLS, "call", kind="directory")
 async def commands(
     setup: Setup, n: int, kind: Kind = "node", by_hand: bool = False, keyed: bool = False
 ) -> Cost:

@@ -27,6 +27,7 @@ async def encoding(setup: Setup, n: int, plain: bool) -> Cost:
 @row("client.batch", "plain.decode", kind="node")
 @row("pg.batch", "client.batch", kind="database")
 @row("rocksdb.batch", "client.batch", kind="rocksdb")
+@row("directory.batch", "rocksdb.batch", kind="directory")
 async def batches(setup: Setup, n: int, kind: Kind) -> Cost:
     """Four tasks append an `EventBatch` of 500 events each."""
     store, prefix, parts = (
@@ -54,6 +55,9 @@ async def batches(setup: Setup, n: int, kind: Kind) -> Cost:
 @row("rocksdb.append_1", "client.append_1", CALLS, kind="rocksdb", callers=1)
 @row("memory.append", "client.append", kind="memory")
 @row("memory.append_1", "memory.append", CALLS, kind="memory", callers=1)
+@row("directory.append", "rocksdb.append", kind="directory")
+@row("directory.append_1", "rocksdb.append_1", CALLS, kind="directory", callers=1)
+@row("memory.client_append", "memory.append", kind="memory_client")
 async def singles(setup: Setup, n: int, kind: Kind, callers: int = 64) -> Cost:
     """64 tasks append single events, or one task (_1)."""
     store, prefix, samples = await setup.writable(kind), unique(), setup.samples(n)

@@ -43,6 +43,7 @@ class Backlog:
 @row("group.catch_up_concurrent", "client.scan", concurrency=16)
 @row("group.catch_up_ordered", "client.scan", ordered=True)
 @row("pg.group_catch_up", "pg.scan", kind="database")
+@row("directory.group_catch_up", "directory.scan", kind="directory")
 async def catch_up(setup: Setup, n: int, kind: Kind = "node", **options: object) -> Cost:
     """A new group with an empty handler handles the whole store."""
     store, backlog, has_batches = await setup.loaded(n, kind), Backlog(n), "batch" in options

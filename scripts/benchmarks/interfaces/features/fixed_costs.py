@@ -4,7 +4,6 @@ import asyncio
 import sys
 from contextlib import AsyncExitStack
 
-from allsource import Client
 from scripts.benchmarks.interfaces.meter import Cost, meter
 from scripts.benchmarks.interfaces.programs import program, short_program
 from scripts.benchmarks.interfaces.rows import ONCE, expect, row
@@ -72,7 +71,7 @@ async def plain_idle(setup: Setup, _: int) -> Cost:
 @row("idle.node", **IDLE)
 @row("idle.three_nodes", **IDLE, sizes=ONCE, three=True)
 @row("idle.node_and_group", **IDLE, sizes=ONCE, group=True)
-@row("rocksdb.idle_group", **IDLE, sizes=ONCE, group=True, kind="rocksdb")
+@row("rocksdb.idle_group", **IDLE, sizes=ONCE, group=True, kind="directory")
 @row("pg.idle_group", **IDLE, sizes=ONCE, group=True, kind="database")
 async def idle(setup: Setup, n: int, kind: Kind = "node", three: bool = False, group: bool = False) -> Cost:
     """Nothing is appended. 10,000 us are 1% of a core."""
@@ -85,7 +84,7 @@ async def idle(setup: Setup, n: int, kind: Kind = "node", three: bool = False, g
             store = await stack.enter_async_context(setup.nodes(three))
         else:
             store = await (setup.empty(kind) if n == 1 else setup.loaded(n))
-        client = await stack.enter_async_context(store.client(embedded=Client))
+        client = await stack.enter_async_context(store.client())
         if group:
             consumer = client.consumer(unique(), start="end")(handle)
             (await stack.enter_async_context(asyncio.TaskGroup())).create_task(consumer.run())

@@ -46,6 +46,7 @@ async def decoding(setup: Setup, n: int) -> Cost:
 @row("client.read", "client.stream_info", per="call", kind="node")
 @row("pg.read", "plain.pg_read", per="call", kind="database")
 @row("rocksdb.read", "client.read", per="call", kind="rocksdb")
+@row("directory.read", "rocksdb.read", per="call", kind="directory")
 async def short_streams(setup: Setup, n: int, kind: Kind, method: str = "read_stream") -> Cost:
     """One task reads short streams. The size is that of the store."""
     store, streams, seen = await setup.loaded(n, kind), setup.short_streams(n), 0
@@ -69,6 +70,8 @@ async def short_streams(setup: Setup, n: int, kind: Kind, method: str = "read_st
 @row("rocksdb.scan", "client.scan", method="scan", kind="rocksdb")
 @row("rocksdb.subscribe", "client.scan", method="subscribe", kind="rocksdb")
 @row("memory.scan", "client.scan", method="scan", kind="memory")
+@row("directory.scan", "rocksdb.scan", method="scan", kind="directory")
+@row("directory.subscribe", "rocksdb.subscribe", method="subscribe", kind="directory")
 async def iterators(setup: Setup, n: int, method: str, kind: Kind = "node", **options: object) -> Cost:
     """Iterates over the store, its longest stream, or the half of it that has a label."""
     store, samples = (
@@ -94,6 +97,7 @@ async def iterators(setup: Setup, n: int, method: str, kind: Kind = "node", **op
 @row("client.find_rare", "client.read", per="call", kind="node")
 @row("pg.find_rare", "pg.read", per="call", kind="database")
 @row("rocksdb.find_rare", "rocksdb.read", per="call", kind="rocksdb")
+@row("directory.find_rare", "rocksdb.find_rare", per="call", kind="directory")
 async def rare_labels(setup: Setup, n: int, kind: Kind) -> Cost:
     """Finds the ten or so events of a customer. The size is that of the store."""
     store, customers = await setup.loaded(n, kind), [sample.labels[0] for sample in setup.samples(n)]
