@@ -84,6 +84,9 @@ _APPEND_REPLY = 4
 _READ_ROUND = 7
 _READ_ROUND_REPLY = 8
 """Nearly all messages are of these types, so the functions below handle them without the table."""
+_APPEND_NUMBERS = [2, 3, 4, 5]
+_REPLY_NUMBERS = [2, 4, 5, 6, 7]
+"""The places of their terms, indexes and generations."""
 
 
 def _layout(number: int, cls: Any, optional: tuple[Any, ...] = ()) -> Layout:
@@ -162,14 +165,18 @@ def decode_messages(frame: list[Any]) -> list[Message]:
 def _message(item: list[Any]) -> Message:
     """Decode one message. The table handles everything except the frequent ones, if well-formed."""
     number: int = item[0]
-    if number == _APPEND and len(item) == 7 and _are_numbers(item, 2, 6) and _are_records(item[6]):
+    if (
+        number == _APPEND
+        and len(item) == 7
+        and _are_numbers(item, _APPEND_NUMBERS)
+        and _are_records(item[6])
+    ):
         return _append(item[1], item[2], item[3], item[4], item[5], item[6])
     if (
         number == _APPEND_REPLY
         and len(item) == 8
-        and _are_numbers(item, 2, 3)
+        and _are_numbers(item, _REPLY_NUMBERS)
         and type(item[3]) is bool
-        and _are_numbers(item, 4, 8)
     ):
         return AppendReply(item[1], item[2], item[3], item[4], item[5], item[6], item[7])
     if number == _READ_ROUND and _is_round(item, 2):
@@ -217,10 +224,11 @@ def _with_known_columns(item: list[Any], columns: int) -> list[Any]:
     return item
 
 
-def _are_numbers(item: list[object], first: int, end: int) -> bool:
-    """Whether the item begins with a partition, and has plausible numbers from `first` to before `end`."""
-    for at in range(first, end):
-        if not _is_number(item[at], INDEX_MAX):
+def _are_numbers(item: list[object], places: list[int]) -> bool:
+    """Whether the item begins with a partition, and has plausible numbers in these places."""
+    for at in places:
+        value = item[at]
+        if type(value) is not int or not 0 <= value <= INDEX_MAX:
             return False
     return _is_number(item[1], PARTITION_MAX)
 
