@@ -77,7 +77,7 @@ class Paced(Protocol):
 
 def pacer_of(store: Storage) -> Pacer:
     """The storage's pacer, or one that never interrupts."""
-    return store.pacer if isinstance(store, Paced) else Pacer()
+    return getattr(store, "pacer", None) or Pacer()  # `isinstance` with a protocol takes microseconds
 
 
 def steady_middle(low: int, high: int) -> int:

@@ -123,7 +123,7 @@ class Accounts:
             return reply
 
         def charged(outcome: Result | AllsourceError) -> None:
-            if isinstance(outcome, StreamPage | PartitionPage | TagPage | FoundPage) and outcome.slices:
+            if isinstance(outcome, (StreamPage, PartitionPage, TagPage, FoundPage)) and outcome.slices:
                 account.charge(
                     sum([piece.take for piece in outcome.slices]),
                     sum([len(piece.chunk.data) for piece in outcome.slices]),

@@ -86,7 +86,7 @@ def redacting(user: User, request: Request, reply: Reply) -> Reply:
         return reply
     if isinstance(request, DescribeCluster) and user.has("admin"):
         return reply  # an admin needs to see the progress of moves
-    if isinstance(request, ReadPartition | ListStreams) and request.prefix[:1] == SYSTEM_PREFIX:
+    if isinstance(request, (ReadPartition, ListStreams)) and request.prefix[:1] == SYSTEM_PREFIX:
         return reply  # the user asked for system streams and was authorized
 
     return lambda outcome: reply(redact(outcome, user))
@@ -128,7 +128,7 @@ def _may_have_policies(request: Request) -> bool:
 
 
 def _reply_with_own_policies(user: User, reply: Reply, outcome: Result | AllsourceError) -> None:
-    if isinstance(outcome, StreamPage | PartitionPage):
+    if isinstance(outcome, (StreamPage, PartitionPage)):
         outcome = outcome._replace(slices=tuple([_own_policies(user, each) for each in outcome.slices]))
     reply(outcome)
 
@@ -166,11 +166,11 @@ def _may_have_errors(request: Request) -> bool:
     readable streams."""
     if isinstance(request, ReadStream):
         return request.stream.startswith(GROUPS)
-    return isinstance(request, ReadPartition | FindEventId)
+    return isinstance(request, (ReadPartition, FindEventId))
 
 
 def _reply_without_errors(rights: Rights, reply: Reply, outcome: Result | AllsourceError) -> None:
-    if isinstance(outcome, StreamPage | PartitionPage):
+    if isinstance(outcome, (StreamPage, PartitionPage)):
         outcome = outcome._replace(slices=tuple([_without_errors(rights, each) for each in outcome.slices]))
     reply(outcome)
 

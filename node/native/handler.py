@@ -98,7 +98,7 @@ class NativeHandler:
     ) -> None:
         node, name, changes = self._participation, caller.user, self._policy_changes
         if forwarded:  # the node that the client reached has admitted it
-            if isinstance(request, OfferRows | ReadRows) and node.member and node.member.tasks.copies:
+            if isinstance(request, (OfferRows, ReadRows)) and node.member and node.member.tasks.copies:
                 node.member.tasks.copies.sender.submit(caller.name, request, reply)
             else:
                 node.submit(request, timeout_ms=timeout_ms, forwarded=True, reply=reply, source=caller)

@@ -193,7 +193,7 @@ class Service:
         passes_on = False
         try:
             if type(request) in _WITHOUT_PARTITION:
-                if isinstance(request, Ping | DescribeCluster):
+                if isinstance(request, (Ping, DescribeCluster)):
                     respond(reply, request_id, self._about_node(request))
                     return
                 _check_wrapper(request, forwarded)
@@ -425,13 +425,13 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:  # noq
         for item in request.query or ():
             Match(item.labels, item.types)  # decoding has checked only the types and lengths
         return partition_of_tag(request.tag, partition_count)
-    if isinstance(request, FindEvents | ReadDeleted):
+    if isinstance(request, (FindEvents, ReadDeleted)):
         _check_search(request, partition_count)
     if isinstance(request, GroupHeartbeat):
         return _partition_of_beat(request, partition_count)
     if isinstance(request, ReadMark):
         check_name(request.name, "a mark")
-    if isinstance(request, ReadPartition | ReadLag | ReadDeleted):
+    if isinstance(request, (ReadPartition, ReadLag, ReadDeleted)):
         check_prefix_fields(request.prefix, request.prefixes)
     if isinstance(request, ListStreams):
         check_beginning(request.prefix, "prefix")
@@ -439,7 +439,7 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:  # noq
         check_stream_id(request.stream)
         if request.partition != partition_of(request.stream, partition_count):
             raise InvalidRequest(f"stream {request.stream!r} is not in partition {request.partition}")
-    if isinstance(request, ListStreams | ReadStats | ReadTimers):
+    if isinstance(request, (ListStreams, ReadStats, ReadTimers)):
         check_beginning(request.after, "after")
     listed = partitions_of(request.prefix if isinstance(request, ListStreams) else "", partition_count)
     if request.partition not in listed:
@@ -479,7 +479,7 @@ def _partition_of_beat(beat: GroupHeartbeat, partition_count: int) -> int:
 
 def _check_wrapper(request: object, forwarded: bool) -> None:
     """Raise `InvalidRequest` unless this is a request that a peer has wrapped."""
-    if isinstance(request, OfferRows | ReadRows):
+    if isinstance(request, (OfferRows, ReadRows)):
         raise InvalidRequest("only a node can ask for a partition's rows, and only a node with RocksDB")
     if isinstance(request, ReadReceipt):
         raise InvalidRequest("a request for a receipt cannot be forwarded")

@@ -90,6 +90,7 @@ from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import (
     PartitionKey,
     check_name,
+    check_stream_id,
     number_of,
     partition_of,
 )
@@ -158,9 +159,10 @@ class EventStreamRepository:
             return _NO_OPTIONS
         return self._engine.within(queries.timeout_of(timeout_s), writes=writes)
 
-    async def _submit(self, read: LogRead, timeout_s: float | None) -> Any:
-        if timeout_s is None:  # the common case
-            return await self._engine.submit(read)
+    def _submit(self, read: LogRead, timeout_s: float | None) -> Awaitable[Any]:
+        return self._engine.submit(read) if timeout_s is None else self._submit_within(read, timeout_s)
+
+    async def _submit_within(self, read: LogRead, timeout_s: float) -> Any:
         async with self._call(timeout_s):
             return await self._engine.submit(read)
 
@@ -386,13 +388,15 @@ class EventStreamRepository:
         timeout_s: float | None = None,
     ) -> list[PendingTimer]:
         """Return the stream's pending timers, the earliest first. The stream need not have events."""
-        read = queries.stream_info_read(stream, consistency, token)
-        request = self._timers_read(str.__str__(stream))._replace(local=read.local, token=read.token)
+        check_stream_id(stream)
+        request = self._timers_read(
+            str.__str__(stream), queries.is_local(consistency), text("token", token)
+        )
         page: TimersPage = await self._submit(request, timeout_s)
         return page.timers()
 
-    def _timers_read(self, stream: str) -> ReadTimers:
-        return ReadTimers(partition_of(stream, self.partition_count), stream)
+    def _timers_read(self, stream: str, local: bool = False, token: str = "") -> ReadTimers:
+        return ReadTimers(partition_of(stream, self.partition_count), stream, "", False, local, token)
 
     async def _timers_set_with(self, stream: str, labels: tuple[str, ...]) -> list[PendingTimer]:
         page: TimersPage = await self._engine.submit(self._timers_read(stream)._replace(set_with=labels))
@@ -684,7 +688,7 @@ class EventStreamRepository:
     async def get_mark(self, partition: int, name: str) -> Mark | None:
         """Prefer `read_mark`. This form returns None for a mark that was never set."""
         mark = await self._mark(partition, name, "linearizable", "", None)
-        return Mark(name, mark.position, mark.generation) if mark.index else None
+        return new_tuple(Mark, (name, mark.position, mark.generation)) if mark.index else None
 
     async def read_mark(
         self,
@@ -697,7 +701,7 @@ class EventStreamRepository:
     ) -> Mark:
         """Return a mark of a partition, with position and generation 0 if it was never set."""
         mark = await self._mark(partition, name, consistency, token, timeout_s)
-        return Mark(name, mark.position, mark.generation)
+        return new_tuple(Mark, (name, mark.position, mark.generation))
 
     def _mark(
         self, partition: int, name: str, consistency: Consistency, token: str, timeout_s: float | None
@@ -830,7 +834,7 @@ class EventStreamRepository:
 
     async def get_watermark(self, entity_id: str) -> int:
         """Prefer `stream_info`. This form returns only its `current_version`."""
-        return (await self.get_stream_info(entity_id)).current_version
+        return (await self.stream_info(entity_id)).current_version
 
     async def verify_gapless(self, entity_id: str) -> bool:
         """Whether the stream has exactly the versions from its first to its newest; raises `NotFound`."""

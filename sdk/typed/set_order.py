@@ -45,7 +45,7 @@ def with_sorted_sets(value: Any, data: bytes, *, every: bool = False) -> bytes:
         written = list(map(bytes, items))
         if data.count(b"[") > 1:
             written = [with_sorted_sets(*pair, every=every) for pair in zip(parts, written, strict=True)]
-        return b"[%b]" % b",".join(sorted(written) if isinstance(value, set | frozenset) else written)
+        return b"[%b]" % b",".join(sorted(written) if isinstance(value, (set, frozenset)) else written)
     if data.startswith(b"{"):
         members = _members(data)
         keys: Iterable[str] = [field.key for field in fields] if fields else members
@@ -60,7 +60,7 @@ def with_sorted_sets(value: Any, data: bytes, *, every: bool = False) -> bytes:
 
 
 def _holds_set(value: Any, every: bool) -> bool:
-    if isinstance(value, set | frozenset):
+    if isinstance(value, (set, frozenset)):
         return every or not all(map(_has_same_hash_everywhere, value))
     return any(_holds_set(part, every) for part in _parts(value) if type(part) not in _SCALARS)
 
@@ -69,7 +69,7 @@ def _has_same_hash_everywhere(member: Any) -> bool:
     cls: Any = type(member)
     if cls.__hash__ in _NUMERIC_HASHES or (cls in (datetime, time) and member.utcoffset() is not None):
         return True
-    is_composed = isinstance(member, tuple | frozenset) or (fields_of(cls) and is_frozen(cls))
+    is_composed = isinstance(member, (tuple, frozenset)) or (fields_of(cls) and is_frozen(cls))
     is_salted = hasattr(cls, "__attrs_attrs__") or isinstance(member, msgspec.Struct)  # by its class
     return bool(is_composed) and not is_salted and all(map(_has_same_hash_everywhere, _parts(member)))
 
@@ -79,4 +79,4 @@ def _parts(value: Any) -> Iterable[Any]:
         return [None if field.has_serializer else getattr(value, field.name, None) for field in fields]
     if isinstance(value, dict):
         return value.values()
-    return value if isinstance(value, list | tuple | deque | set | frozenset) else ()
+    return value if isinstance(value, (list, tuple, deque, set, frozenset)) else ()

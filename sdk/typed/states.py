@@ -105,10 +105,10 @@ def _models(value: Any) -> Iterator[Any]:
     parts: Any = ()
     if isinstance(value, dict):
         parts = value.values()
-    elif isinstance(value, list | tuple | deque | set | frozenset):
+    elif isinstance(value, (list, tuple, deque, set, frozenset)):
         parts = value
     elif fields := fields_of(type(value)):
         parts = [getattr(value, field.name, None) for field in fields]
-    nested = [part for part in parts if not isinstance(part, str | int | float)]
-    for part in sorted(nested, key=repr) if isinstance(value, set | frozenset) else nested:
+    nested = [part for part in parts if not isinstance(part, (str, int, float))]
+    for part in sorted(nested, key=repr) if isinstance(value, (set, frozenset)) else nested:
         yield from _models(part)

@@ -354,7 +354,7 @@ class Typed[V]:
 
     def _timers(self, timers: Any, metadata: Mapping[str, Any] | None = None) -> Any:
         """The timers with events in the place of values. The store rejects an invalid argument."""
-        if isinstance(timers, str | bytes) or not isinstance(timers, Iterable):
+        if isinstance(timers, (str, bytes)) or not isinstance(timers, Iterable):
             return timers
         return tuple(
             timer._replace(event=self._event(timer.event, metadata or None))
@@ -367,7 +367,7 @@ class Typed[V]:
         several: Sequence[Any]
         if isinstance(values, NewEvent) or self.types.knows(values):  # first: a value may be a tuple
             several = [values]
-        elif isinstance(values, list | tuple):
+        elif isinstance(values, (list, tuple)):
             several = values
         else:
             several = [values]

@@ -802,7 +802,9 @@ class LogEngine(LocalEngine):
         if wanted.partition is not None:
             return await self._streams_of(wanted.partition, wanted)
         pages = [await self._streams_of(partition, wanted) for partition in range(self.partition_count)]
-        return list(heapq.merge(*pages, key=lambda info: info.stream.encode()))[: wanted.limit]
+        return list(heapq.merge(*filter(None, pages), key=lambda info: info.stream.encode()))[
+            : wanted.limit
+        ]
 
     async def _streams_of(self, partition: int, wanted: StreamsRead) -> list[StreamInfo]:
         storage = self._storage
@@ -812,7 +814,8 @@ class LogEngine(LocalEngine):
         while True:
             infos, after, index = self._reader.streams(partition, prefix, after, most, NUMBER_MAX)
             listed += infos
-            await self._wait_until_durable(partition, max(index, self._record_index(partition)))
+            if index:  # otherwise it has examined no stream
+                await self._wait_until_durable(partition, max(index, self._record_index(partition)))
             if not after or len(listed) >= wanted.limit:
                 break
             most = min(2 * most, _PAGE)  # deleted streams took up the page

@@ -94,7 +94,7 @@ def newest_timestamp(result: object) -> int:
         return result.timestamp_us
     if type(result) is StreamPage:
         return result.updated_us
-    if isinstance(result, PartitionPage | TagPage | FoundPage) and result.slices:
+    if isinstance(result, (PartitionPage, TagPage, FoundPage)) and result.slices:
         return max(result.slices[0].timestamp_us, result.slices[-1].timestamp_us)
     return 0
 
@@ -139,7 +139,7 @@ class HybridClock:
 
     def observe(self, seen: object) -> None:
         """Note an event or an append's result that another writer has seen. Raises `InvalidRequest`."""
-        timestamp_us = seen.timestamp_us if isinstance(seen, Event | AppendResult) else None
+        timestamp_us = seen.timestamp_us if isinstance(seen, (Event, AppendResult)) else None
         if type(timestamp_us) is not int or not 0 <= timestamp_us <= NUMBER_MAX:
             raise InvalidRequest(
                 f"observe takes an Event or an AppendResult with its timestamp, not {describe_value(seen)}"

@@ -274,9 +274,9 @@ def _age_s(moment: float) -> float:
 
 def _size(value: object) -> int:
     """About how many bytes are sent for a value, or for the nested sequences of a statement."""
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return sum(map(_size, value))
-    return len(value) if isinstance(value, str | bytes | bytearray | memoryview) else 8
+    return len(value) if isinstance(value, (str, bytes, bytearray, memoryview)) else 8
 
 
 @cache

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.reads.finding import FindEvents, FoundPage
 from allsource.storage.model.reads.pages import (
     PageRead,
@@ -113,7 +114,7 @@ class Pages(LogReader):
             return self._deleted(request, bound, so_far)
         if isinstance(request, ReadLag):
             return self._lag(request, bound)
-        if isinstance(request, LookupIds | FindEventId):
+        if isinstance(request, (LookupIds, FindEventId)):
             return self._by_id(request, partition, bound)
         if so_far is not None:
             return self._extended(request, partition, bound, so_far)
@@ -142,7 +143,7 @@ class Pages(LogReader):
         mark = self._log.mark(partition, name, index_max=bound)
         if mark is None:
             return MarkState(partition, name, 0, 0, 0)
-        return MarkState(partition, name, mark.position, mark.generation, mark.index)
+        return new_tuple(MarkState, (partition, name, mark.position, mark.generation, mark.index))
 
     def _lag(self, request: ReadLag, bound: int) -> Lag:
         partition = request.partition

@@ -272,23 +272,24 @@ def timer_page(
     if not log.has_format_4:
         return [], ""
     prefix = QUEUE_MARKS if by_time else STREAM_MARKS
-    if stream or by_time:
-        ahead = None
+    if by_time:
+        ahead = changed_after = None
+    if stream:
+        found = RecordLookups(log, partition, point).pending(stream_mark(stream), changed_after)
+        return [] if found is None else [(timers_in(found[0]), found[1], found[2])], ""
 
     def fill(page: _PageSoFar) -> None:
         if not page.names:
             start = max(_queue_start(log, partition, point.bound) if by_time else prefix, prefix + after)
-            page.names = (
-                [stream_mark(stream)] if stream else log.mark_names(partition, prefix, start, _PAGE_MARKS)
-            )
-        page.extend(RecordLookups(log, partition, point, page.decoded), None if by_time else changed_after)
+            page.names = log.mark_names(partition, prefix, start, _PAGE_MARKS)
+        page.extend(RecordLookups(log, partition, point, page.decoded), changed_after)
 
     new = _PageSoFar(point, DecodedRecords(log, partition, ahead=ahead))
-    page = pacer_of(log).recall(partition, ("timers", after, stream), new)
+    page = pacer_of(log).recall(partition, ("timers", after), new)
     fill(page)
     if page.point != point:  # that page mixes several commits, but it has brought the records into memory
         fill(page := new)
-    if (page.is_full and not stream) or page.examined == _PAGE_MARKS:
+    if page.is_full or page.examined == _PAGE_MARKS:
         last = page.names[page.examined - 1]
         if following := page.names[page.examined :] or log.mark_names(partition, prefix, last, 1):
             return page.streams, _between(last, following[0]).removeprefix(prefix)
@@ -340,8 +341,14 @@ class RecordLookups:
         self, log: Storage, partition: int, point: TimersAsOf, decoded: DecodedRecords | None = None
     ) -> None:
         self._log, self._partition, self._point = log, partition, point
-        self.decoded = decoded or DecodedRecords(log, partition)
+        self._decoded = decoded
         self._last: Entry | None = None
+
+    @property
+    def decoded(self) -> DecodedRecords:
+        if self._decoded is None:
+            self._decoded = DecodedRecords(self._log, self._partition)
+        return self._decoded
 
     def pending(self, name: str, changed_after: int | None = None) -> tuple[bytes, int, int] | None:
         """The record of a stream's or the queue's mark, its timestamp and its log index. None if the mark

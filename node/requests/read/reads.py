@@ -558,7 +558,7 @@ def _is_system_read(request: ReadRequest) -> bool:
         return request.prefix.startswith(SYSTEM_PREFIX)
     if isinstance(request, ReadPartition):  # a read past the end only asks for the newest position
         return request.forward and request.from_position == NUMBER_MAX
-    return isinstance(request, ReadMark | ReadLag | GroupHeartbeat)
+    return isinstance(request, (ReadMark, ReadLag, GroupHeartbeat))
 
 
 def _from_the_future(context: ReadContext) -> InvalidRequest:

@@ -85,7 +85,7 @@ def _not_run(what: str, kind: str, advice: str) -> HandlerFailed:
 
 
 def _unstarted_in(result: object) -> list[Coroutine[Any, Any, Any]]:
-    if not isinstance(result, list | tuple | set | dict):
+    if not isinstance(result, (list, tuple, set, dict)):
         return []
     return [
         each

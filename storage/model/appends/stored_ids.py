@@ -168,7 +168,7 @@ async def look_up[Id: bytes | UUID](
 ) -> dict[Id, StoredPart]:
     """The `lookup` of a client or a repository. Raises `InvalidRequest`."""
     check_stream_id(stream)
-    if isinstance(ids, str | bytes) or not isinstance(ids, Iterable):
+    if isinstance(ids, (str, bytes)) or not isinstance(ids, Iterable):
         raise InvalidRequest(f"ids must be a list of event ids, not {describe_value(ids)}")
     given = list(ids)
     raw = [_id_bytes(each) for each in given]
