@@ -76,6 +76,20 @@ def test_the_readme_has_the_figures_of_the_manual():
     figures = block((ROOT / "README.md").read_text(), readme.BLOCK)
     assert figures == readme.figures(PAGE.read_text())
     assert "one writer" in figures
+    assert "scan of single appends" in figures
+    assert figures.count("failover") == 1
+
+
+@pytest.mark.parametrize(
+    ("share", "words"), [("1.00", "about as fast"), ("0.93", "about as fast"), ("0.36", "64% slower")]
+)
+def test_the_readme_compares_lists_with_batches_in_words(share, words):
+    rows = [("lists of 1000 `NewEvent`, eight in flight", share)]
+    page = with_blocks(MACHINE, text=markdown_table(("run", "value"), list(FACTS.items())))
+    page += with_blocks(
+        "three-nodes", text=markdown_table(("workload", "rate, relative to `EventBatch`"), rows)
+    )
+    assert words in readme.figures(page)
 
 
 def test_the_readme_prefers_the_replay_of_single_appends_and_has_the_replacement():
@@ -107,18 +121,19 @@ def test_the_figures_of_the_readme_name_their_machine(tmp_path):
 @pytest.mark.parametrize(
     ("rates", "sentence"),
     [
-        (("900", "1,000"), "every other system is ahead"),
-        (("900", "700"), "A came out ahead"),
+        (("900", "1,000"), "every other system is faster"),
+        (("900", "700"), "A is faster"),
         (("700", "-"), ""),
     ],
 )
 def test_the_readme_says_who_is_ahead_with_one_writer(rates, sentence):
     workloads = ("one writer (appends/s)", "64 writers (appends/s)", "batches of 1000 (events/s)")
+    workloads += ("scan of single appends (events/s)",)
     rows = [(name, "**800** (1 to 2,000)", *rates) for name in workloads]
     table = markdown_table(("workload", "allsource", "A", "B"), rows)
     figures = readme.figures(with_blocks("peers", text=table))
     assert sentence in figures
-    assert ("ahead" in figures) == bool(sentence)
+    assert ("faster" in figures) == bool(sentence)
 
 
 @pytest.mark.parametrize("size", ["quick", "usual", "long"])

@@ -13,7 +13,10 @@ _WORKLOADS = {
     "batches of 1000 (events/s)": "events/s in batches of 1000",
     "64 writers (appends/s)": "single appends/s, 64 writers",
     "one writer (appends/s)": "single appends/s, one writer",
+    "scan of single appends (events/s)": "events/s in a scan of single appends",
 }
+_ABOUT_EQUAL = 0.1
+"""A smaller relative difference between two rates is not worth a number."""
 
 
 def _run_of(page: str, name: str) -> dict[str, str]:
@@ -56,8 +59,10 @@ def _peers(page: str) -> str:
     ahead = [system for system, rate in alone.items() if rate > alone["allsource"]]
     if not ahead:
         return markdown(rows)
-    who = "every other system is" if len(ahead) == len(alone) - 1 else f"{' and '.join(ahead)} came out"
-    return f"{markdown(rows)}\n\nWith one writer, {who} ahead of allsource."
+    who = f"{' and '.join(ahead)} {'is' if len(ahead) == 1 else 'are'}"
+    if len(ahead) == len(alone) - 1:
+        who = "every other system is"
+    return f"{markdown(rows)}\n\nWith one writer, {who} faster than allsource."
 
 
 def _weaker(page: str) -> str:
@@ -81,12 +86,13 @@ def _kafka(page: str) -> str:
 
 def _lists(page: str) -> str:
     rows = {row["workload"]: row for row in rows_of(block(page, "three-nodes"))}
-    share = rows["lists of 1000 `NewEvent`, eight in flight"]["rate, relative to `EventBatch`"]
-    text = (
-        f"allsource's batches use `EventBatch`. Lists of `NewEvent` reach {share} times the events/s of"
-        " `EventBatch`"
+    gain = number(rows["lists of 1000 `NewEvent`, eight in flight"]["rate, relative to `EventBatch`"]) - 1
+    speed = f"{abs(gain):.0%} {'faster' if gain > 0 else 'slower'}"
+    if abs(gain) < _ABOUT_EQUAL:
+        speed = "about as fast"
+    return _line(
+        page, "three-nodes", f"allsource's batches use `EventBatch`. A list of `NewEvent` is {speed}"
     )
-    return _line(page, "three-nodes", text)
 
 
 def _in_memory(page: str) -> str:
@@ -95,8 +101,8 @@ def _in_memory(page: str) -> str:
     }
     row = rows["embedded, in memory", "`EventBatch`", "400"]
     text = (
-        f"Embedded and in memory, allsource stores {row['events/s']} events/s in batches of 400, beside"
-        f" queries with a p99 of {row['query p99']}"
+        f"An embedded store in memory takes {row['events/s']} events/s in batches of 400. Meanwhile, it"
+        f" answers 99% of short reads within {row['query p99']}"
     )
     return _line(page, "bulk", text)
 
@@ -116,10 +122,11 @@ def _replacement(page: str) -> str:
 
 
 def _growth(page: str) -> str:
+    """The README's only failover time. The comparison with other systems has one under full load."""
     row = rows_of(block(page, "growth"))[-1]
     text = (
-        f"With {row['events stored']} events stored, a failover takes {row['failover']} and a restart"
-        f" {row['restart']}"
+        f"In a cluster with {row['events stored']} events, a failover takes {row['failover']}. A node"
+        f" restarts in {row['restart']}"
     )
     return _line(page, "growth", text)
 
