@@ -15,8 +15,9 @@ _PASSWORD = re.compile(r"(://[^/:@]*):[^/]*(?=@)|(?<=[?&])(?:ssl)?password=[^&]*
 
 def connection_options(parameters: Mapping[str, Any]) -> Options:
     """The options of `target_options` that the user has given. A receipt is kept, so it has no password."""
-    nodes = [("--node", _PASSWORD.sub(r"\1", node).rstrip("?&")) for node in parameters["nodes"]]
-    files = {name: parameters[name] for name in ("config", "secret_file", "ca", "cert", "key")}
+    nodes = [("--node", _PASSWORD.sub(r"\1", node).rstrip("?&")) for node in parameters.get("nodes", ())]
+    files = {name: parameters.get(name) for name in ("config", "secret_file", "ca", "cert", "key")}
+    files["config"] = files["config"] or parameters.get("file")  # from `config_argument`
     return nodes + [(f"--{name.replace('_', '-')}", str(path)) for name, path in files.items() if path]
 
 
@@ -25,7 +26,8 @@ def for_store(text: str, options: Options) -> str:
 
     def extended(command: re.Match[str]) -> str:
         needs_file = command[1].startswith("cluster remove ")
-        words = chain.from_iterable(each for each in options if not needs_file or each[0] == "--config")
+        taken = [each for each in options if each[0] != "--namespace" or command[1].startswith("receipt")]
+        words = chain.from_iterable(each for each in taken if not needs_file or each[0] == "--config")
         return f"`{' '.join(['allsource', command[1], *map(shlex.quote, words)])}`"
 
     return _COMMAND.sub(extended, text)

@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from allsource.cli.by_namespace import namespace_of, namespace_option
 from allsource.cli.deletion.next_steps import Options, connection_options, for_store
 from allsource.cli.deletion.outside import NamedCopies
 from allsource.cli.loop import run_loop
@@ -26,6 +27,7 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.stream_names.namespaces import Namespace
 
 POLL_S = 0.25
 PROGRESS_S = 2.0
@@ -60,6 +62,7 @@ def copy_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.command()
 @target_options
 @click.argument("receipt_id", metavar="[ID]", required=False)
+@namespace_option("Cover only this namespace, as the receipt of one of its users does.")
 @copy_options
 @click.option(
     "--destroyed",
@@ -72,6 +75,8 @@ def copy_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def receipt(
     target: Target,
     receipt_id: str | None,
+    *,
+    namespace: str | None,
     backups: tuple[str, ...],
     exports: tuple[Path, ...],
     destroyed: tuple[str, ...],
@@ -87,14 +92,24 @@ def receipt(
     Each copy is clear, or has its next step. The exit status is 0 only if all are clear.
     """
     request = ReadReceipt("" if receipt_id is None else str(ReceiptId.parse(receipt_id)), True, destroyed)
-    return give_receipt(target, NamedCopies(backups, exports), request, echo_json if as_json else None)
+    selected = None if namespace is None else namespace_of(target, namespace)
+    return give_receipt(
+        target, NamedCopies(backups, exports), request, echo_json if as_json else None, selected
+    )
 
 
 def give_receipt(
-    target: Target, named: NamedCopies, request: ReadReceipt, show_json: Callable[[Any], None] | None
+    target: Target,
+    named: NamedCopies,
+    request: ReadReceipt,
+    show_json: Callable[[Any], None] | None,
+    namespace: Namespace | None,
 ) -> int:
     """Wait for a receipt, and print it as text or pass it to `show_json`. Returns the exit status."""
     store = connection_options(click.get_current_context().params)
+    if namespace is not None:
+        request = request._replace(prefixes=namespace.stream_prefixes)
+        store.append(("--namespace", namespace.name))  # or a step would scavenge the whole store
     final = run_loop(_complete(target, named, request, store))
     copies = [copy._replace(next_step=for_store(copy.next_step, store)) for copy in final.copies]
     final = final._replace(copies=tuple(copies))

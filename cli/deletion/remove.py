@@ -170,8 +170,6 @@ def erase(wait: bool, backups: tuple[str, ...], exports: tuple[Path, ...], **opt
     --wait continues as `allsource receipt` does. The exit status is then 0 only if no listed copy has the
     data.
     """
-    if options["namespace"] and (wait or options["labels"]):
-        raise click.UsageError("--namespace cannot be combined with --label or --wait")
     if not wait:
         if backups or exports:
             raise click.UsageError("--backup and --export name copies for the receipt; add --wait")
@@ -183,7 +181,7 @@ def erase(wait: bool, backups: tuple[str, ...], exports: tuple[Path, ...], **opt
         if not (status := _erase(**options, show_json=document.update)):
             show_json = partial(document.__setitem__, "receipt") if options["as_json"] else None
             request = ReadReceipt(starts=True)
-            status = give_receipt(options["target"], named, request, show_json)
+            status = give_receipt(options["target"], named, request, show_json, options["namespace"])
     finally:  # also say what was erased if there is no receipt
         if document:
             echo_json(document)
@@ -197,7 +195,6 @@ def _erase(versions: tuple[int, ...], labels: tuple[str, ...], **options: Any) -
             raise click.UsageError(
                 "--label cannot be combined with STREAM, --prefix, --tag, --version or --expected-version"
             )
-        del options["namespace"]
         return erase_by_label(labels=labels, **options)
     return remove_streams(RemovalCommand("erase", versions=tuple(sorted(set(versions))) or None), **options)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 from uuid import UUID
@@ -18,6 +19,7 @@ from allsource.client.client import record_label_erasure, search_id, store_timer
 from allsource.common.label_erasure import check_complete
 from allsource.storage.model.deletion.erasure_receipt import namespaces_text
 from allsource.storage.model.printable import pluralize, printable
+from allsource.storage.model.stream_names.namespaces import Namespace
 
 PREVIEW_STREAMS = 20
 """How many streams the preview of a removal lists, except with `--dry-run`."""
@@ -120,6 +122,7 @@ def erase_by_label(
     target: Target,
     labels: Sequence[str],
     *,
+    namespace: Namespace | None,
     yes: bool,
     dry_run: bool,
     as_json: bool,
@@ -127,10 +130,12 @@ def erase_by_label(
 ) -> int:
     """Show what has the labels, ask, and erase it. The erasure searches again, so it includes the events
     that were appended after the preview, and reports its own count."""
+    prefixes = namespace.stream_prefixes if namespace else ()
 
     async def erase(*, dry_run: bool) -> LabelErasure:
         async with target.connect() as client:
-            return await client.erase_by_label(labels, dry_run=dry_run)
+            done = await client.erase_by_label(labels, dry_run=dry_run, prefix=prefixes or None)
+        return replace(done, namespaces=(namespace.name,)) if namespace else done
 
     result = run_loop(erase(dry_run=True))
     is_needed = bool(result.streams or result.timers) and not dry_run
@@ -146,7 +151,7 @@ def erase_by_label(
             confirm("This cannot be undone. Proceed?")
         result = _carry_out(erase(dry_run=False))
     elif not dry_run:
-        run_loop(_cover_the_rest(target, result))
+        run_loop(_cover_the_rest(target, result, prefixes))
     if as_json:
         streams = [{"stream": stream, "events": count} for stream, count in result.streams.items()]
         counts = {
@@ -163,10 +168,10 @@ def erase_by_label(
     return 0
 
 
-async def _cover_the_rest(target: Target, found: LabelErasure) -> None:
+async def _cover_the_rest(target: Target, found: LabelErasure, prefixes: tuple[str, ...]) -> None:
     """The end of an erasure whose preview has `found` nothing."""
     async with target.connect() as client:
-        await record_label_erasure(client)
+        await record_label_erasure(client, prefixes)
         is_covered = await store_timer_barriers(client, None)
     check_complete(found, may_read_all=not found.is_restricted, may_delete=is_covered)
 

@@ -7,18 +7,24 @@ from typing import NamedTuple
 
 import click
 
-from allsource.cli.by_namespace import listed, live_streams
+from allsource.cli.by_namespace import listed, live_streams, namespace_of
+from allsource.cli.deletion.outside import NamedCopies
+from allsource.cli.deletion.receipt import give_receipt
+from allsource.cli.deletion.remove import RemovalCommand, remove_streams
 from allsource.cli.loop import run_loop
+from allsource.cli.options import confirm
 from allsource.cli.output import note
-from allsource.cli.targets import connect
+from allsource.cli.targets import connect, find_target, name_store
 from allsource.client import AllsourceError, Client
 from allsource.client.group_names import group_names
+from allsource.cluster.protocol.requests import ReadReceipt
 from allsource.config.load import load_unfinished
 from allsource.config.server import is_server_file
+from allsource.storage.model.printable import printable
 from allsource.storage.model.stream_names.namespaces import Namespace
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
-_CONNECT_S = 3.0
+_CONNECT_S, _TIMEOUT_S = 3.0, 10.0
 
 
 class Contents(NamedTuple):
@@ -89,7 +95,8 @@ def check_unused(file: Path, namespace: Namespace) -> None:
     elif any(contents):
         raise click.ClickException(
             f"nothing was changed, because names begin with {prefixes} already:{contents}\n{adopt}. If"
-            " they are an earlier team's, choose another prefix"
+            " they are an earlier team's, choose another prefix, or adopt them and run"
+            " `allsource namespaces remove --erase`"
         )
 
 
@@ -103,3 +110,42 @@ def note_what_stays(file: Path, namespace: Namespace) -> None:
         note(f"Any streams, groups and retention policies stay. They cannot be listed: {reason}")
     elif any(contents):
         note(f"These stay, in no namespace:{contents}")
+
+
+def erase_contents(file: Path, name: str, *, dry_run: bool, yes: bool) -> None:
+    """Show what a namespace has, ask, erase and delete it, and give the receipt. Raises `ClickException`
+    unless nothing is left. It can be repeated."""
+    name_store(target := find_target(file, (), None, _TIMEOUT_S))
+    namespace = namespace_of(target, name)
+
+    async def read() -> Contents:
+        async with target.connect() as client:
+            return await _contents(client, namespace)
+
+    async def remove_groups_and_policies() -> None:
+        async with target.connect() as client:
+            for group in map(client.group, contents.groups):
+                if await group.has_table():
+                    note(f"warning: read model {printable(group.name)} keeps its table; drop it")
+                await group.delete()
+            if contents.policies:
+                policies = await client.retention()
+                kept = [each for each in policies if each.prefix not in contents.policies]
+                await client.set_retention(kept, replacing=policies)
+
+    contents = run_loop(read())
+    deleted = f", and these deleted:{contents}" if any(contents) else ""
+    note(f"All events of the namespace {name} will be erased{deleted}")
+    if dry_run:
+        return
+    if not yes:
+        confirm("This cannot be undone. Proceed?")
+    stays = f"the namespace {name} is not removed, because"
+    for removal in (RemovalCommand("erase"), RemovalCommand("delete")):
+        if remove_streams(removal, target=target, namespace=namespace, yes=True):
+            raise click.ClickException(
+                f"{stays} its streams have changed. Stop their writers, and repeat this"
+            )
+    run_loop(remove_groups_and_policies())
+    if give_receipt(target, NamedCopies((), ()), ReadReceipt(starts=True), None, namespace):
+        raise click.ClickException(f"{stays} its receipt is incomplete. Take the steps, and repeat this")

@@ -5,9 +5,9 @@ from pathlib import Path
 import click
 
 from allsource.cli.config_file import FileFirstCommand, config_argument
-from allsource.cli.options import NOTHING_CHANGED, PREFIX, dry_run_option
+from allsource.cli.options import NOTHING_CHANGED, PREFIX, dry_run_option, yes_option
 from allsource.cli.output import note, to_type
-from allsource.cli.users.contents import check_unused, note_what_stays
+from allsource.cli.users.contents import check_unused, erase_contents, note_what_stays
 from allsource.cli.users.edit import UsersDocument
 from allsource.cli.users.files import UsersFiles, check_allowed, users_files_of
 from allsource.cli.users.grants import LimitValue
@@ -125,11 +125,14 @@ def set_(
 @namespaces.command(cls=FileFirstCommand)
 @config_argument
 @click.argument("name")
-@dry_run_option("what would stay")
-def remove(file: Path, name: str, dry_run: bool) -> int:
+@click.option("--erase", is_flag=True, help="First erase and delete all that it has, and give a receipt.")
+@dry_run_option("what would stay or be erased")
+@yes_option
+def remove(file: Path, name: str, erase: bool, dry_run: bool, yes: bool) -> int:
     """Remove a namespace that no grant names.
 
-    It lists the streams, groups and retention policies that stay.
+    It lists the streams, groups and retention policies that stay. With --erase, it asks, and removes the
+    namespace only after a complete receipt. After an interruption, repeat it.
     """
     place = users_files_of(file)
 
@@ -143,7 +146,10 @@ def remove(file: Path, name: str, dry_run: bool) -> int:
         return document.without(namespace)
 
     removed(before := place.read())  # its errors come first
-    note_what_stays(file, place.namespace(before, name))
+    if erase:
+        erase_contents(file, name, dry_run=dry_run, yes=yes)
+    else:
+        note_what_stays(file, place.namespace(before, name))
     if dry_run:
         note(NOTHING_CHANGED)
         return 0

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -14,7 +15,7 @@ from allsource.node.admission.file import read_users
 from allsource.storage.model.stream_names.groups import CREATED, stream_of_group
 from allsource.storage.model.stream_names.namespaces import Namespace
 from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
-from tests.cli.deletion.teams import CRMS, SHOPS, timer
+from tests.cli.deletion.teams import CRM, CRMS, LABELS, SHOP, SHOPS, timer
 from tests.node.users import token_of, write_users
 from tests.waiting import DEADLINE_S
 
@@ -248,3 +249,63 @@ async def test_add_fails_if_a_running_cluster_does_not_say_what_it_has(operator)
     config = operator.teams.config
     config.write_text(config.read_text().replace("a client secret", "a wrong secret"))
     assert "--adopt" in (await operator.run("namespaces", "add", "new", "--prefix", "new-", status=1)).err
+
+
+async def test_remove_erases_only_when_told_to(leaving):
+    await leaving.run("namespaces", "remove", "shop", "--erase", status=2)  # there is no terminal
+    assert TAGGED in (await leaving.run("namespaces", "remove", "shop", "--erase", "--dry-run")).err
+    await leaving.run("namespaces", "remove", "shop", "--dry-run")
+    assert ("shop" in leaving.declared(), await leaving.with_data()) == (True, {*OF_SHOP, "crm-1"})
+
+
+async def test_remove_with_erase_leaves_nothing_for_the_next_team(leaving):
+    await leaving.run("checkpoint", "before")
+    erase = "namespaces", "remove", "shop", "--erase", "--yes"
+    steps = re.findall("`allsource (.*?)`", (await leaving.run(*erase, status=1)).out)
+    assert {(step.split()[0], "--namespace shop" in step) for step in steps} == {
+        ("checkpoint", False),
+        ("receipt", True),
+    }
+    assert "shop" in leaving.declared()
+    await leaving.run("checkpoint", "remove", "before")
+    await leaving.run(*erase)
+    assert (leaving.teams.hold(SHOPS), leaving.teams.hold(CRMS)) == (False, True)
+    assert [each.prefix for each in await leaving.client.retention()] == ["crm-log"]
+    assert "crm-mailer" in (await leaving.run("groups", "list")).out
+    await leaving.run("namespaces", "add", "new", "--prefix", "shop-")
+
+
+async def test_an_erasure_by_label_stays_within_the_namespace(operator):
+    ended = await operator.run("erase", "--label", *LABELS, "--namespace", "shop", "--yes", "--json")
+    assert json.loads(ended.out)["namespaces"] == ["shop"]
+    assert await operator.with_data() == {"crm-1", SCHEDULE}
+    assert await operator.with_timers() == {"crm-1", ONLY_A_TIMER}
+
+
+@pytest.mark.parametrize(
+    "selection", [(), ("--label", *LABELS), ("--label", "unused")], ids=["all", "label", "none"]
+)
+async def test_an_erasure_with_its_receipt_keeps_the_undo_of_other_teams(operator, tmp_path, selection):
+    for _ in range(2):  # the first backup in a destination does not count
+        await operator.run("backup", tmp_path / "backups")
+    await operator.client.append("crm-2", NewEvent.json("T", CRMS))
+    await operator.client.delete("crm-2")
+    ended = await operator.run("erase", *selection, "--namespace", "shop", "--yes", "--wait", "--json")
+    receipt = json.loads(ended.out)["receipt"]
+    assert (receipt["complete"], receipt["namespaces"]) == (True, ["shop"])
+    for words in ((), (receipt["id"],)):
+        again = await operator.run("receipt", *words, "--namespace", "shop", "--json")
+        assert json.loads(again.out)["namespaces"] == ["shop"]
+    await operator.run("backup", tmp_path / "backups")
+    await operator.run("extract", tmp_path / "backups", "--out", tmp_path / "undo", "--stream", "crm-2")
+    await operator.run("undelete", tmp_path / "undo")
+    assert "crm-2" in await operator.with_data()
+
+
+async def test_a_user_of_two_namespaces_erases_a_label_in_one(opened):
+    async with opened(both=[SHOP, CRM]) as teams, teams.client() as client:
+        receipt = await teams.receipt(
+            "both", "erase", "--label", *LABELS, "--namespace", "crm", "--yes", "--wait"
+        )
+        assert (receipt["complete"], receipt["namespaces"]) == (True, ["crm"])
+        assert {event.stream async for event in client.find(labels=LABELS)} == {"shop-1", TAGGED}
