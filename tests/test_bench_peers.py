@@ -114,6 +114,7 @@ async def test_a_correct_system_gets_a_figure_for_each_workload_that_it_supports
     [
         (IgnoresVersions, "writer"),
         (ScansTooLittle, "scan"),
+        (ScansTooLittle, "scan-labelled"),
         (ReadsOtherData, "readers"),
         (LosesAtFailover, "failover"),
     ],

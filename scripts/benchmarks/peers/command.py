@@ -65,6 +65,18 @@ def available(names: Sequence[str]) -> list[System]:
 
 
 async def measure(system: System, keys: Sequence[str], events: Events, seconds: float) -> dict[str, float]:
+    """The figure of each workload that the system supports."""
+    groups = [[key] for key in keys if WORKLOADS[key].is_alone]
+    groups.append([key for key in keys if not WORKLOADS[key].is_alone])
+    figures: dict[str, float] = {}
+    for group in filter(None, groups):
+        figures |= await _measure_together(system, group, events, seconds)
+    return figures
+
+
+async def _measure_together(
+    system: System, keys: Sequence[str], events: Events, seconds: float
+) -> dict[str, float]:
     """Start a system, run the workloads, and remove it."""
     figures = {}
     async with AsyncExitStack() as stack:

@@ -33,6 +33,12 @@ class Allsource(System):
             raise Conflict(stream) from error
         return version + 1
 
+    async def append_labelled(
+        self, worker: int, stream: str, version: int, kind: str, data: bytes, label: str
+    ) -> int:
+        await self._client.append(stream, NewEvent(kind, data), version, labels=[label])
+        return version + 1
+
     async def append_batch(
         self, worker: int, stream: str, version: int, kinds: Sequence[str], data: Sequence[bytes]
     ) -> int:

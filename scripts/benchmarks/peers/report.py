@@ -118,7 +118,7 @@ def chart(results: Sequence[Results]) -> str:
 
 
 def _panel(key: str, results: Sequence[Results]) -> Iterator[str]:
-    title, unit, _ = WORKLOADS[key]
+    title, unit = WORKLOADS[key].title, WORKLOADS[key].unit
     medians = {one.name: median(one.figures[key]) for one in results if key in one.figures}
     yield f'<text class="title" y="12">{title} <tspan class="unit">({unit})</tspan></text>'
     for row, one in enumerate(results, 1):

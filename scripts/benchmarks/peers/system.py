@@ -62,6 +62,13 @@ class System(ABC):
     async def append(self, worker: int, stream: str, version: int, kind: str, data: bytes) -> int:
         """Append an event if the stream is at `version`, and return its new version. Raises `Conflict`."""
 
+    async def append_labelled(
+        self, worker: int, stream: str, version: int, kind: str, data: bytes, label: str
+    ) -> int:
+        """Like `append`, with a label that a scan returns. A system without labels stores it with the type,
+        and does not index it."""
+        return await self.append(worker, stream, version, f"{kind}/{label}", data)
+
     async def append_batch(
         self, worker: int, stream: str, version: int, kinds: Sequence[str], data: Sequence[bytes]
     ) -> int:

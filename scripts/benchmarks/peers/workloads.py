@@ -1,10 +1,12 @@
 """The workloads, and the checks that a system did the work that it was timed for."""
 
 import asyncio
+import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import cycle, islice
 from random import Random
 from typing import Any, NamedTuple
 
@@ -17,6 +19,9 @@ BATCH = 1000
 READ_STREAMS = 200
 READ_EVENTS = 10
 WRITERS = 64
+LABELLED_PER_S = 10_000
+"""The scan of labelled appends reads this many events for each second of a workload's duration."""
+CUSTOMER_STREAMS = 10
 ATTEMPT_S = 1.0
 """How long a writer waits for a response during a failover, before it asks for the version and retries."""
 CATCH_UP_S = 5.0
@@ -126,16 +131,39 @@ class Round:
         await asyncio.sleep(self._warm_up_s)  # for all replicas to catch up
         return await self._rate(WRITERS, read)
 
-    async def scan(self) -> float:
-        """One pass over everything that the earlier workloads wrote."""
-        began = time.perf_counter()
+    async def _scan(self) -> int:
         found = sum([count async for count in self._system.scan()])
-        seconds = time.perf_counter() - began
         if found != self._acknowledged:
             raise WrongResult(
                 f"a scan found {found:,} events, and {self._acknowledged:,} were acknowledged"
             )
-        return found / seconds
+        return found
+
+    async def scan(self) -> float:
+        """One pass over everything that the earlier workloads wrote."""
+        began = time.perf_counter()
+        return await self._scan() / (time.perf_counter() - began)
+
+    async def labelled_scans(self) -> float:
+        """Repeated passes over single appends with one label each. Every system stores the same number."""
+        self._system.prepare_for(WRITERS)
+
+        async def write(worker: int) -> None:
+            owned = cycle(range(worker, STREAMS, WRITERS))
+            for number in islice(owned, math.ceil(LABELLED_PER_S * self._seconds / WRITERS)):
+                stream, label = f"order-{number}", f"customer:{number // CUSTOMER_STREAMS}"
+                self._versions[stream] = await self._system.append_labelled(
+                    worker, stream, self._versions.get(stream, 0), *self._events.body(), label
+                )
+                self._acknowledged += 1
+
+        await asyncio.gather(*map(write, range(WRITERS)))
+        await asyncio.sleep(self._warm_up_s)  # for all replicas to catch up
+        await self._scan()  # the warm-up
+        began, found = time.perf_counter(), 0
+        while not found or time.perf_counter() - began < self._seconds:
+            found += await self._scan()
+        return found / (time.perf_counter() - began)
 
     async def failover(self) -> float:
         """Kill a leader under load. Returns the longest time between two acknowledgements of one writer,
@@ -181,9 +209,14 @@ class Workload(NamedTuple):
     title: str
     unit: str
     run: Callable[[Round], Awaitable[float]]
+    is_alone: bool = False
+    """Whether it gets a system with empty data to itself."""
 
 
 WORKLOADS = {
+    "scan-labelled": Workload(
+        "scan of single labelled appends", "events/s", Round.labelled_scans, is_alone=True
+    ),
     "writers": Workload("64 writers", "appends/s", lambda one: one.appends(WRITERS)),
     "writer": Workload("one writer", "appends/s", lambda one: one.appends(1)),
     "in-flight": Workload("1024 in flight", "appends/s", lambda one: one.appends(WORKERS_MAX)),
