@@ -450,7 +450,10 @@ class Export:
                     until.numbers_in(cursor), until.numbers_in(batch.cursor), batch.events
                 )
             cursor = batch.cursor
-            exported = [event for event in batch.events if not _is_system_event(event)]
+            # The first test only saves the call.
+            exported = [
+                one for one in batch.events if SYSTEM_PREFIX not in one.stream or not _is_system_event(one)
+            ]
             missing = until.missing(batch.cursor)
             self.deleted += batch.deleted
             self.progress.passed(len(exported), 1 - missing / total)

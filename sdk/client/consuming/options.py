@@ -14,7 +14,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.reads.notices import Notice, is_record
 from allsource.storage.model.reads.subscriptions import Selection
 from allsource.storage.model.stream_names.group_filter import GroupFilter
-from allsource.storage.model.stream_names.groups import check_group, is_bookkeeping
+from allsource.storage.model.stream_names.groups import check_group, without_bookkeeping
 from allsource.storage.model.stream_names.prefixes import prefix_fields
 
 CONCURRENCY_MAX = 10_000
@@ -203,9 +203,7 @@ class Options(NamedTuple):
             needed = None if self.on_erased == "keep" else RECORD_TYPES["erase"]
             events = [event for event in events if event.type == needed or not is_record(event)]
         selected, prefix = self.selection.types, self.selection.prefix
-        events = [
-            event for event in events if not is_bookkeeping(event.stream, event.type, selected, prefix)
-        ]
+        events = without_bookkeeping(events, selected, prefix)
         if self.names is None:
             return events
         types, not_types = set(self.selection.types) - set(self.former_types), self.selection.not_types

@@ -110,16 +110,17 @@ class HandledPositions:
         """Whether no event is in progress."""
         return not self._open
 
-    def begin(self, position: int) -> None:
-        """Record that an event is in progress. Events start in order."""
-        self._open[position] = None
-        if position > self._reached + 1:
+    def begin(self, *positions: int) -> None:
+        """Record that some events are in progress. Events start in order."""
+        self._open.update(dict.fromkeys(positions))
+        if positions[0] > self._reached + 1:
             self.changed.set()
-        self._reached = position
+        self._reached = positions[-1]
 
-    def done(self, position: int) -> None:
-        """Record that an event is handled."""
-        del self._open[position]
+    def done(self, *positions: int) -> None:
+        """Record that some events are handled."""
+        for position in positions:
+            del self._open[position]
         self.changed.set()
 
     def report(self, position: int) -> None:
@@ -638,18 +639,17 @@ class PartitionWorker:
         while at < len(events):
             is_single = self.attempts.is_isolating or self._shared.uncounted.has(events[at])
             some = events[at : at + (1 if is_single else max(self._options.batch, 1))]
-            for event in some:
-                self.progress.begin(event.position)
+            positions = [event.position for event in some]
+            self.progress.begin(*positions)
             await self.attempts.record_first()
             try:
                 if self._given_up.is_set() or not await self.attempts.handle(some):
                     return False
             except PartlyHandled as partly:
                 partly.__traceback__ = None  # its frames hold it, and the events
-                some = [event for event in some if event.position < partly.next.position]
-            at += len(some)
-            for event in some:
-                self.progress.done(event.position)
+                positions = [position for position in positions if position < partly.next.position]
+            at += len(positions)
+            self.progress.done(*positions)
             self._update_unchecked()
         return True
 

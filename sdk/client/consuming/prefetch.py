@@ -8,11 +8,10 @@ the events that are queued for `concurrency`. A page always has room for one eve
 from allsource.common.subscriptions.subscription import Feed
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
+from allsource.storage.model.reads import subscriptions
 from allsource.storage.model.reads.subscriptions import EVENT_BYTES_AT_FIRST, EventSource, Selection, Span
 
 PREFETCH_BYTES = 64 << 20
-_EVENT_BYTES = 400
-"""The approximate memory use of an event without its data and metadata."""
 _FIRST_EVENTS_MAX = 100
 """Enough to learn the size of a partition's events, and few to read again if they are very large."""
 
@@ -24,7 +23,7 @@ def stage_bytes(prefetch_bytes: int, partitions: int) -> int:
 
 def size_of(event: Event) -> int:
     """The approximate memory use of an event."""
-    return len(event.data) + len(event.metadata) + _EVENT_BYTES
+    return len(event.data) + len(event.metadata) + subscriptions.EVENT_BYTES
 
 
 class BoundedFeed:
@@ -66,7 +65,7 @@ class BoundedFeed:
         while True:
             asked = min(limit, self._limit)
             span = await self._feed.follow(source, first, selection, asked, waits=waits, history=history)
-            count, size = len(span.events), sum(map(size_of, span.events))
+            count, size = len(span.events), subscriptions.size_of(span.events)
             if count:
                 self._limit = max(1, count * self._page_bytes // size)
             if count <= 1 or size <= self._page_bytes * 3 // 2:

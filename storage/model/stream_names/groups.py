@@ -16,7 +16,8 @@ from functools import lru_cache
 
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.partition import GROUPS, POLICY_STREAM, check_name, partition_of
+from allsource.storage.model.events import Event
+from allsource.storage.model.partition import GROUPS, POLICY_STREAM, SYSTEM_PREFIX, check_name, partition_of
 from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.model.stream_names.snapshots import SNAPSHOT, is_unselected_snapshot
 
@@ -61,6 +62,17 @@ def is_bookkeeping(stream: str, event_type: str, types: Collection[str], prefix:
         or (SNAPSHOT in event_type and is_unselected_snapshot(stream, event_type, types, prefix))
         or stream == POLICY_STREAM
     )
+
+
+def without_bookkeeping(events: list[Event], types: Collection[str], prefix: Prefix) -> list[Event]:
+    """The events that are not `is_bookkeeping`."""
+    return [
+        event
+        for event in events
+        # The first tests only save the call.
+        if (SYSTEM_PREFIX not in event.stream and SNAPSHOT not in event.type)
+        or not is_bookkeeping(event.stream, event.type, types, prefix)
+    ]
 
 
 def group_exists(newest_type: str) -> bool:
