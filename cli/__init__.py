@@ -14,7 +14,7 @@ Shared code:
 - `options` has the conventions that all commands follow; `config_file` finds the config file
 - `targets` and `web` connect to a cluster, and `admin` calls its HTTP API
 - `standalone` queries a store without nodes, which is a `database` or a `directory`; `database_rules` says
-  which commands work on one
+  which commands work on one; `server_quotas` refuses the quotas that `serve` cannot enforce
 - `control` runs nodes as local processes
 - `output` and `numbers` format output; `atomic_file` writes files, and `file_locks` locks them
 - `output_disk` keeps a backup or an export from filling a node's disk

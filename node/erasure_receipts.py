@@ -64,6 +64,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.partition import CONTROL_STREAM
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.queries import marks_alone
+from allsource.storage.model.stream_names.namespaces import is_near_hold
 from allsource.storage.model.stream_names.prefixes import limiting_prefixes
 from allsource.storage.model.times import rfc3339
 
@@ -203,6 +204,8 @@ class ErasureReceipts:
             *[self._report(node, within, _REPORT_SHARE * timeout_s) for node in nodes]
         )
         is_needed = any(isinstance(each, dict) and each["covers"] < covered.deletions for each in reports)
+        if request.starts and scope and not request.receipt_id:
+            is_needed = is_needed or self._is_near_hold(scope)
         if request.starts and is_needed and not self._is_starting(within):
             self._starting[within] = self._keep(asyncio.create_task(self._start_scavenge(nodes, scope)))
         is_starting = was_starting or self._is_starting(within)
@@ -221,6 +224,14 @@ class ErasureReceipts:
         return [*replicas, *checkpoints, *directories]
 
     # -- the nodes
+
+    def _is_near_hold(self, scope: ErasureScope) -> bool:
+        """Whether the status warns of the scope's waiting bytes. Those of timers need a scavenge although
+        no deletion does (rule 160)."""
+        views = [
+            each for each in self._describe()["namespaces"] if any(map(scope.covers, each["prefixes"]))
+        ]
+        return any(is_near_hold(each["waiting_bytes"], each["quota_bytes"]) for each in views)
 
     def _is_starting(self, within: str) -> bool:
         return within in self._starting and not self._starting[within].done()

@@ -11,6 +11,7 @@ from allsource.cli.config_file import CONFIG_VARIABLE, EXISTING_FILE, LOCAL_CONF
 from allsource.cli.database_rules import is_memory
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note
+from allsource.cli.server_quotas import check_users_file
 from allsource.cli.standalone import require_store
 from allsource.cli.targets import NODE_VARIABLE, nodes_in_environment, standalone_of
 from allsource.config.file_permissions import exposures
@@ -65,6 +66,8 @@ def serve(
         raise click.UsageError("--read-only writes nothing, so it cannot --create a store or use memory://")
     file = config or _default_config()
     settings = load_server_settings(file)
+    if not read_only:
+        check_users_file(settings)
     warnings = [*settings.warnings, *(exposures(file) if file else ())]
     if not is_loopback(host):
         _require_protection(settings, host)

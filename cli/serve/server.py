@@ -41,6 +41,7 @@ from allsource.node.observe.prometheus import render
 from allsource.node.service_manager import notify_ready
 from allsource.node.tuning import raise_descriptors, tune_memory
 from allsource.storage.concurrency.event_loop import keep_running, new_event_loop
+from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES
 from allsource.storage.process_log import node_log
 
 _GC_THRESHOLDS = 15_000, 2, 2
@@ -77,7 +78,14 @@ class Server:
         shares = FairShares(clock_us, worked_us, lambda name: accounts.limits_of(name).inflight)
         if users is not None:
             users.on_change.append(lambda before, after: shares.reload_limits())
-        self.service = DatabaseService(url, limits, accounts, instruments, read_only=read_only)
+        self.service = DatabaseService(
+            url,
+            limits,
+            accounts,
+            instruments,
+            lambda: users.now.namespaces if users else NO_NAMESPACES,
+            read_only=read_only,
+        )
         self.status = ServerStatus(self.service, ports, log)
         caps = caps_for(resource.getrlimit(resource.RLIMIT_NOFILE)[0], nodes=0)
         self.http = HttpServer(

@@ -12,6 +12,7 @@ from time import monotonic
 from typing import Any
 
 from allsource.cli.serve.stores import served_store
+from allsource.cli.server_quotas import quota_refusal
 from allsource.cli.standalone import Standalone
 from allsource.client.calls import Call
 from allsource.client.errors import ClientClosed
@@ -54,6 +55,7 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.reads.pages import Page
 from allsource.storage.model.requests import ReadAllTimers
+from allsource.storage.model.stream_names.namespaces import Namespaces
 
 _OPEN_S = 5.0
 
@@ -67,9 +69,17 @@ class DatabaseService:
     """What the application needs from a node: a `FeedService`, and a `RetentionPreview`."""
 
     def __init__(
-        self, url: str, limits: Limits, accounts: Accounts, instruments: Instruments, *, read_only: bool
+        self,
+        url: str,
+        limits: Limits,
+        accounts: Accounts,
+        instruments: Instruments,
+        namespaces: Callable[[], Namespaces],
+        *,
+        read_only: bool,
     ) -> None:
         self.read_only = read_only
+        self._namespaces = namespaces
         self._accounts, self._instruments = accounts, instruments
         self._inflight = InflightLimit(limits.queue_capacity, limits.held_bytes_max)
         self._store = store = served_store(url, limits, self._inflight, read_only=read_only)
@@ -153,6 +163,10 @@ class DatabaseService:
         has_quota = bool(user) and self._accounts.limits_of(user).tag_bytes is not None
         if has_quota and any(tag_of(part.stream) for part in request.parts):
             raise NeedsNodes(f"user {user} has the limit `tag_bytes`, which only nodes can enforce")
+        if namespaces := self._namespaces():  # a reload takes a file with a quota, as it may revoke a token
+            streams = [part.stream for part in request.parts] + [timer.stream for timer in request.timers]
+            if refusal := quota_refusal(filter(None, map(namespaces.owning, streams))):
+                raise NeedsNodes(refusal)
         return partition
 
     def _start(self, request: Request, partition: int, timeout_s: float) -> Call:

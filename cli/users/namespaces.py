@@ -58,6 +58,7 @@ def add(file: Path, name: str, prefixes: tuple[str, ...], quota: int | None, ado
     If the cluster is running and a prefix is in use, it needs --adopt.
     """
     place, new = users_files_of(file), Namespace(name, tuple(dict.fromkeys(prefixes)), quota or None)
+    _check_enforced(place, quota)
 
     def added(document: UsersDocument) -> UsersDocument:
         if any(each.name == name for each in document.namespaces):
@@ -100,6 +101,7 @@ def set_(
     if not (added or removed) and quota is None:
         raise click.UsageError("say what to change, with --bytes, --add-prefix or --remove-prefix")
     place = users_files_of(file)
+    _check_enforced(place, quota)
 
     def changed(document: UsersDocument) -> UsersDocument:
         old = place.namespace(document, name)
@@ -169,5 +171,10 @@ def _describe(place: UsersFiles, namespace: Namespace) -> None:
             f"warning: {name} can have no consumer groups, because a group's name cannot contain a slash."
             " Add a prefix without one, with `allsource namespaces set --add-prefix`"
         )
+
+
+def _check_enforced(place: UsersFiles, quota: int | None) -> None:
     if quota and is_server_file(place.cluster):
-        note("warning: only the nodes of a cluster enforce a quota, and `allsource serve` does not")
+        raise click.UsageError(
+            "`allsource serve` cannot enforce a quota; omit --bytes, or move to a cluster"
+        )

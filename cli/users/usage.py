@@ -22,13 +22,13 @@ from allsource.cluster.membership.status import NamespaceView
 from allsource.common.groups.listing import COUNTING_S
 from allsource.common.groups.stuck import is_stuck
 from allsource.storage.model.partition import GROUPS
-from allsource.storage.model.stream_names.namespaces import QUOTA_WARNING_PERCENT
+from allsource.storage.model.stream_names.namespaces import QUOTA_WARNING_PERCENT, is_near_hold
 
 type Usage = tuple[dict[str, Any], list[GroupState] | None]
 """A namespace as the status has it, and its groups unless they are unknown."""
 
 _COLUMNS = (
-    *("namespace", "prefixes", "size", "quota", "used", "growth/h"),
+    *("namespace", "prefixes", "size", "quota", "used", "waiting", "growth/h"),
     *("events/s", "bytes/s", "rejections", "stuck groups"),
 )
 
@@ -53,12 +53,13 @@ def _file_argument(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.option(
     "--check",
     is_flag=True,
-    help=f"Exit with status 3 if a namespace uses {QUOTA_WARNING_PERCENT} % of its quota, or if its groups"
-    " are stuck or unknown.",
+    help=f"Exit with status 3 if a namespace uses {QUOTA_WARNING_PERCENT} % of its quota or of what may"
+    " wait for a scavenge, or if its groups are stuck or unknown.",
 )
 def list_(target: Target, named_file: Path | None, as_json: bool, check: bool) -> int:
     """Show each namespace's size, quota, growth, rates, rejections and stuck groups.
 
+    `waiting` is the removed data that waits for a backup or a scavenge, and the most that the quota allows.
     A team sees its own namespaces. If no node responds, it shows what the users file declares, unless
     --check is given.
     """
@@ -117,6 +118,11 @@ def _percent(view: dict[str, Any]) -> int | None:
     return None if view["quota_bytes"] is None else 100 * view["size_bytes"] // view["quota_bytes"]
 
 
+def _waiting(view: dict[str, Any]) -> str:
+    waiting, most = view.get("waiting_bytes"), view.get("waiting_bytes_max")  # a node of 0.13 has neither
+    return "?" if waiting is None else size(waiting) + (f" of {size(most)}" if most and waiting else "")
+
+
 def _row(view: dict[str, Any], groups: list[GroupState] | None) -> list[str]:
     names = [view["name"], ", ".join(view["prefixes"])]
     quota = "none" if view["quota_bytes"] is None else size(view["quota_bytes"])
@@ -128,6 +134,7 @@ def _row(view: dict[str, Any], groups: list[GroupState] | None) -> list[str]:
         size(view["size_bytes"]) + (" (counting)" if view["counting"] else ""),
         quota,
         "-" if percent is None else f"{percent}%",
+        _waiting(view),
         "?" if growth is None else f"{'-' if growth < 0 else '+'}{size(abs(3600 * growth))}",
         f"{view['events_per_s']:,.1f}",
         size(view["bytes_per_s"]),
@@ -139,6 +146,8 @@ def _row(view: dict[str, Any], groups: list[GroupState] | None) -> list[str]:
 def _problems(view: dict[str, Any], groups: list[GroupState] | None) -> Iterator[str]:
     if (percent := _percent(view) or 0) >= QUOTA_WARNING_PERCENT:
         yield f"namespace {view['name']} uses {percent} % of its quota"
+    if is_near_hold(view.get("waiting_bytes", 0), view["quota_bytes"]):
+        yield f"namespace {view['name']} has {_waiting(view)} waiting for a backup or a scavenge"
     if groups is None:
         yield f"the groups of namespace {view['name']} are unavailable, or need the role consume or ops"
     else:

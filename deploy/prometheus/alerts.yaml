@@ -372,7 +372,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The quota of the namespace {{ $labels.namespace_name }} of {{ $labels.cluster }} rejects appends."
-          description: "Let its team delete events, or raise the quota with allsource namespaces set."
+          description: "Run allsource status, which says what to do, or raise the quota with allsource namespaces set."
       - alert: AllsourceInternalErrors
         expr: increase(allsource_errors_total[5m]) > 0
         labels: {severity: warning}

@@ -47,6 +47,7 @@ def test_shows_the_figures_and_the_stuck_groups_of_each_namespace(page, cluster)
     status = cluster.call("GET", "/v1/cluster")[1]
     figures = {"size_bytes": 900 << 20, "events_per_s": 120, "bytes_per_s": 2048, "rejections_per_s": 0}
     shop = {"quota_bytes": 1 << 30, "counting": False, "growth_bytes_per_s": -1024, "rejections": 7}
+    shop |= {"waiting_bytes": 4 << 30, "waiting_bytes_max": 3 << 30}
     bank = {"quota_bytes": None, "counting": True, "growth_bytes_per_s": None, "rejections": 0}
     status["namespaces"] = [
         {"name": name, "prefixes": [f"{name}-"], **figures, **own}
@@ -60,7 +61,10 @@ def test_shows_the_figures_and_the_stuck_groups_of_each_namespace(page, cluster)
     page.route("**/v1/groups?*", lambda route: route.fulfill(json={"groups": groups, "next_after": None}))
     page.goto(cluster.url("/"))
     expect(page.get_by_role("region", name="Namespaces").get_by_role("row")).to_contain_text(
-        [re.compile("87%900 MiB1 GiB.3.5 MiB1202 KiB7shop-mailer$"), re.compile("counting 900 MiB.*none$")]
+        [
+            re.compile("87%900 MiB1 GiB4 GiB of 3 GiB.3.5 MiB1202 KiB7shop-mailer$"),
+            re.compile("counting 900 MiB.*none$"),
+        ]
     )
 
 

@@ -14,6 +14,7 @@ from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
 from allsource.storage.interface import Storage
 from allsource.storage.model.cleanup.namespace_sizes import PartitionSizes
+from allsource.storage.model.cleanup.scavenge import Scavenge
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.stream_names.namespaces import Namespaces
@@ -66,15 +67,18 @@ class Counting:
         if self._task is not None:
             self._task.cancel()
 
-    def before_scavenging(self, partition: int, bound: int) -> Iterator[None]:
-        """The steps that count and save a partition up to a committed index (rule 147). They end early if
-        the count fails, and raise `Unavailable` if the store is."""
+    def scavenging(self, partition: int, bound: int, run: Scavenge) -> Iterator[None]:
+        """The steps of a run up to a committed index. They first count and save the partition up to there
+        (rule 147), unless the count fails. They raise `Unavailable` if the store is."""
         count = self._updated(partition)
         while count is not None and count.saved < bound:
             count.save_at = bound
             if not self._step(partition, count):
-                return
+                break
             yield
+        yield from run.steps()
+        if count is not None:
+            count.note_scavenged(run)
 
     def _on_written(self, writes: Sequence[PartitionWrite]) -> None:
         for write in writes:
@@ -116,6 +120,8 @@ class Counting:
                 return None
             self.counts[partition], self._groups[partition] = count, group
         count.bound, count.namespaces = commit, namespaces
+        if self._replica.is_leader(partition):
+            count.led_term = group.term
         return count
 
     def _step(self, partition: int, count: PartitionSizes) -> bool:

@@ -14,12 +14,14 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.namespaces.counting import Counting
 from allsource.node.namespaces.usage import ReplicaSizes, Report, Usage, totals
 from allsource.node.observe.prometheus import Sample
-from allsource.node.requests.write.namespace_quota import Level, NamespaceQuotas
+from allsource.node.requests.write.namespace_quota import UNTIL_SCAVENGED, Level, NamespaceQuotas
 from allsource.storage.model.stream_names.namespaces import (
     NO_NAMESPACES,
     QUOTA_WARNING_PERCENT,
     Namespace,
     Namespaces,
+    is_near_hold,
+    waiting_max,
 )
 
 ROUND_US = 500_000
@@ -75,7 +77,10 @@ class NamespaceUsage:
         for (namespace, usage), total in zip(self._usage.items(), found, strict=True):
             usage.update(now, total, namespace.quota_bytes)
         self._quotas.update(
-            {each: Level(usage.total.size, usage.handlers_max) for each, usage in self._usage.items()}
+            {
+                each: Level(usage.total.size, usage.handlers_max, usage.total.waiting)
+                for each, usage in self._usage.items()
+            }
         )
         self.counting.start_round()
 
@@ -84,16 +89,18 @@ class NamespaceUsage:
         usage_of = {prefix: usage for each, usage in self._usage.items() for prefix in each.prefixes}
         for partition, count in self.counting.counts.items():
             row = ReplicaSizes(partition, count.index, [], [])
-            is_leader = self._replica.is_leader(partition)
             for at, (prefix, usage) in enumerate(usage_of.items()):
                 tally = count.tallies.get(prefix)
                 row.sizes.append(0 if tally is None else tally.size)
                 if tally is None or count.is_provisional(tally):
                     row.provisional.append(at)
+                if tally is not None and tally.waiting:
+                    row.waiting.extend([0] * (len(usage_of) - len(row.waiting)))
+                    row.waiting[at] = tally.waiting.total
                 if tally is not None and tally.new_events:
                     events, size = tally.take_appended()
-                    usage.events += events * is_leader
-                    usage.bytes += size * is_leader
+                    usage.events += events
+                    usage.bytes += size
             replicas.append(row)
         for namespace, usage in self._usage.items():
             usage.rejections += self._quotas.rejections.pop(namespace.name, 0)
@@ -109,6 +116,8 @@ class NamespaceUsage:
                 prefixes=namespace.prefixes,
                 size_bytes=usage.total.size,
                 quota_bytes=namespace.quota_bytes,
+                waiting_bytes=usage.total.waiting,
+                waiting_bytes_max=namespace.quota_bytes and waiting_max(namespace.quota_bytes),
                 counting=usage.total.is_provisional,
                 growth_bytes_per_s=usage.growth.per_s,
                 **msgspec.structs.asdict(usage.total.traffic),
@@ -125,20 +134,34 @@ class NamespaceUsage:
                 advice="Nothing needs to be done. Their sizes are provisional until then.",
             )
         for (name, _, quota), usage in self._usage.items():
-            if quota is not None and (percent := 100 * usage.total.size // quota) >= QUOTA_WARNING_PERCENT:
+            if quota is None:
+                continue
+            if (percent := 100 * usage.total.size // quota) >= QUOTA_WARNING_PERCENT:
                 effect = ", so its appends are rejected" if usage.total.size > quota else ""
                 yield ClusterWarning(
                     kind="namespace",
                     message=f"the namespace {name} uses {percent} % of its quota{effect}",
                     advice="Delete some of its events, or raise the quota with `allsource namespaces set`.",
                 )
+            waiting, most = usage.total.waiting, waiting_max(quota)
+            if is_near_hold(waiting, quota):
+                percent = 100 * waiting // most
+                effect = ", so its appends are rejected" if waiting > most else ""
+                yield ClusterWarning(
+                    kind="namespace",
+                    message=f"the namespace {name} has {percent} % of the removed data that may wait for a"
+                    f" backup or a scavenge{effect}",
+                    advice=f"{UNTIL_SCAVENGED.format(name=name)}.",
+                )
 
     def samples(self) -> Iterator[Sample]:
         """The metrics."""
         for (name, _, quota), usage in self._usage.items():
             yield "namespace_size_bytes", usage.total.size, name
+            yield "namespace_waiting_bytes", usage.total.waiting, name
             if quota is not None:
                 yield "namespace_quota_bytes", quota, name
+                yield "namespace_waiting_max_bytes", waiting_max(quota), name
             yield "namespace_counting", usage.total.is_provisional, name
             yield "namespace_appended_events", usage.events, name
             yield "namespace_appended_bytes", usage.bytes, name

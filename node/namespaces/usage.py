@@ -2,7 +2,8 @@
 
 A node reports every replica that it has. For each partition and prefix, one replica counts: that of a
 node which has reported recently, then one whose count is final, then the one that has come furthest. So a
-failover or a move neither omits a partition nor counts it twice.
+failover or a move neither omits a partition nor counts it twice. Of equal replicas, the one with the
+fewest waiting bytes counts, so that one which cannot scavenge holds no team back.
 """
 
 from collections import defaultdict, deque
@@ -30,6 +31,8 @@ class ReplicaSizes(msgspec.Struct, array_like=True, frozen=True):
     sizes: list[int]
     provisional: list[int]
     """The numbers of those that are still being counted."""
+    waiting: list[int] = []
+    """The bytes that wait for a backup or a scavenge. It is empty if there are none, and from 0.13."""
 
 
 class Traffic(msgspec.Struct, array_like=True, frozen=True):
@@ -51,7 +54,8 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     """By the name of the namespace."""
 
     def __post_init__(self) -> None:
-        if any(len(row.sizes) != len(self.prefixes) for row in self.replicas):
+        count = len(self.prefixes)
+        if any(len(row.sizes) != count or len(row.waiting) not in (0, count) for row in self.replicas):
             raise ValueError("a row does not match the prefixes")
 
 
@@ -61,27 +65,30 @@ class Total(NamedTuple):
     size: int
     is_provisional: bool
     traffic: Traffic
+    waiting: int = 0
 
 
 def totals(
     namespaces: Iterable[Namespace], reports: Sequence[tuple[Report, bool]], partitions: int
 ) -> list[Total]:
     """The total of each namespace. Each report comes with whether it is recent."""
-    best: defaultdict[str, dict[int, tuple[bool, bool, int, int]]] = defaultdict(dict)
+    best: defaultdict[str, dict[int, tuple[bool, bool, int, int, int]]] = defaultdict(dict)
     for report, is_recent in reports:
         for at, prefix in enumerate(report.prefixes):
             ranks = best[prefix]
             for row in report.replicas:
-                rank = is_recent, at not in row.provisional, row.index, row.sizes[at]
+                waiting = row.waiting[at] if row.waiting else 0
+                rank = is_recent, at not in row.provisional, row.index, row.sizes[at], -waiting
                 ranks[row.partition] = max(rank, ranks.get(row.partition, rank))
     result = []
     for name, prefixes, _ in namespaces:
         chosen = [rank for prefix in prefixes for rank in best[prefix].values()]
-        finals = sum([is_final for _, is_final, _, _ in chosen])
+        finals = sum([is_final for _, is_final, _, _, _ in chosen])
         traffic = [report.traffic.get(name, Traffic()) for report, is_recent in reports if is_recent]
         sums = map(sum, zip(*map(msgspec.structs.astuple, traffic), strict=True))
-        size = max(0, sum([size for _, _, _, size in chosen]))
-        result.append(Total(size, finals < partitions * len(prefixes), Traffic(*sums)))
+        size = max(0, sum([size for _, _, _, size, _ in chosen]))
+        waiting = max(0, -sum([negated for _, _, _, _, negated in chosen]))
+        result.append(Total(size, finals < partitions * len(prefixes), Traffic(*sums), waiting))
     return result
 
 

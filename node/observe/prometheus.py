@@ -224,9 +224,13 @@ METRICS: Table = {
         "Those of the held events that are parked, or follow a parked event.", _GROUP
     ),
     "namespace_size_bytes": Gauge(
-        "A namespace's live events, timers and marks, in the whole cluster.", _NAMESPACE
+        "A namespace's live events, labels, timers and marks, in the whole cluster.", _NAMESPACE
     ),
     "namespace_quota_bytes": Gauge("The quota of a namespace that has one.", _NAMESPACE),
+    "namespace_waiting_bytes": Gauge(
+        "A namespace's removed events and timers that wait for a backup or a scavenge.", _NAMESPACE
+    ),
+    "namespace_waiting_max_bytes": Gauge("With more waiting bytes, its appends are rejected.", _NAMESPACE),
     "namespace_counting": Gauge("1 while a namespace's size is provisional.", _NAMESPACE),
     "namespace_appended_events": Counter(
         "Events that this node appended to a namespace as a leader.", _NAMESPACE

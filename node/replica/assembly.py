@@ -92,6 +92,7 @@ from allsource.storage.model.stream_names.namespaces import Namespaces
 from allsource.storage.pause_gate import pause_gate_of
 from allsource.storage.reading.answers import Pages
 from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.upkeep.superseded_snapshots import NewSnapshots
 
 WAITING_MAX = 8192
 """The most requests that may wait for a leader. All are released when the leader is known, and that must
@@ -242,8 +243,11 @@ def build_member(context: ReplicaContext) -> ServingNode:
     reconciler = _build_reconciler(context, local, driver, pages, damage, copies)
     times = _ClusterTime(context, cluster_clock, reconciler)
     run_clock = RunClock(clocks.steady, timestamp_us, times.lag_us, window_us)
-    quotas = NamespaceQuotas()
-    requests = _build_requests(context, driver, entries, pages, run_clock, times.earliest_us, quotas)
+    quotas, new_snapshots = NamespaceQuotas(), NewSnapshots()
+    policy = AppendPolicy(
+        settings.limits, context.upgrades, settings.partitions, context.tag_bytes_of, quotas, new_snapshots
+    )
+    requests = _build_requests(context, driver, entries, pages, run_clock, times.earliest_us, policy)
     service, background = requests.service, Background(storage)
     base = _Base(
         context, driver, service, reconciler, cluster_clock, background, timestamp_us, times.earliest_us
@@ -257,7 +261,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     activity = _build_activity(base, hung_disks)
     moves = MoveWatch(driver.replica, lambda: reconciler.map, inventory_watch.inventory, activity, log)
     stored_errors = StoredErrors(_local_logs(base), context.upgrades, context.log)
-    snapshots = Snapshots(_local_logs(base), base.timestamp_us, context.log)
+    snapshots = Snapshots(_local_logs(base), new_snapshots, base.timestamp_us, context.log)
     last_backup = LastBackup(
         storage,
         driver.replica,
@@ -599,7 +603,7 @@ def _build_scavenger(
             "stored errors of consumer groups were not removed": errors.remove_now,
             "the snapshots of removed events were not removed": snapshots.remove_now,
         },
-        count_first=counting.before_scavenging,
+        counted=counting.scavenging,
         last_backup=last_backup,
         sender=copies.sender if copies else None,
         map_version=lambda: base.reconciler.map.version,
@@ -681,7 +685,7 @@ def _build_requests(
     pages: Pages,
     run_clock: RunClock,
     earliest_us: Callable[[], int],
-    quotas: NamespaceQuotas,
+    policy: AppendPolicy,
 ) -> RequestPaths:
     """Build the request paths: routing, writes and reads."""
     settings, instruments, clocks = context.settings, context.instruments, context.clocks
@@ -707,7 +711,7 @@ def _build_requests(
         context.storage,
         entries,
         context.queue,
-        AppendPolicy(settings.limits, context.upgrades, settings.partitions, context.tag_bytes_of, quotas),
+        policy,
         run_clock,
         instruments,
         retry=wait_queue.retry,

@@ -24,7 +24,6 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
@@ -232,7 +231,7 @@ class Scavenger:
         background: Background,
         submit: SubmitSystem,
         preparations: Mapping[str, Callable[[], Awaitable[object]]],
-        count_first: Callable[[int, int], Iterator[None]],
+        counted: Callable[[int, int, Scavenge], Iterator[None]],
         last_backup: LastBackup,
         sender: Sender | None,
         map_version: Callable[[], int],
@@ -241,8 +240,8 @@ class Scavenger:
         log: FilteringBoundLogger,
     ) -> None:
         """`kept` has the number of each replica on disk, in service or not. `preparations` are the
-        deletions that a request makes first, each under the problem to report if it fails. `count_first`
-        returns the steps that must precede a partition's run up to an index (rule 147)."""
+        deletions that a request makes first, each under the problem to report if it fails. `counted`
+        returns the steps of a partition's run up to an index, with those of its count (rule 147)."""
         self._storage = storage
         self._replica = driver.replica
         self._kept = kept
@@ -251,7 +250,7 @@ class Scavenger:
         self._submit = submit
         self._quarantine = driver.quarantine
         self._preparations = preparations
-        self._count_first = count_first
+        self._counted = counted
         self.last_backup = last_backup
         self._sender = sender
         self._examined: dict[int, tuple[int, int]] = {}
@@ -606,7 +605,7 @@ class Scavenger:
 
     async def _follow(self, partition: int, group: object, run: Scavenge, bound: int) -> bool:
         """Do the steps of a run. Returns False if it had to be abandoned, which only repeats work."""
-        groups, steps = self._replica.core.groups, chain(self._count_first(partition, bound), run.steps())
+        groups, steps = self._replica.core.groups, self._counted(partition, bound, run)
         entries = size = 0
         while True:
             if needs_purge(self._storage):

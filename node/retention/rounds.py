@@ -9,17 +9,22 @@ from structlog.typing import FilteringBoundLogger
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.retention.local_logs import LocalLogs
-from allsource.storage.engine import Paced
+from allsource.storage.engine import Paced, streams_in
 from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.partition import deletions_stream
+from allsource.storage.model.requests import ListStreams
+from allsource.storage.model.stream_names.snapshots import USUAL
 from allsource.storage.upkeep.snapshots import SnapshotRemoval
 from allsource.storage.upkeep.stored_errors import ErrorRemoval
+from allsource.storage.upkeep.superseded_snapshots import NewSnapshots, sweep
 
 PAUSE_US = 2_000_000
 """The shortest pause between two rounds. After a long round, the pause is `_PAUSE_FACTOR` times as long."""
 IDLE_PAUSE_US = 15_000_000
 """The pause while this node's store has no deletions. A failure may concern another node's partition."""
+SUPERSEDED_PAUSE_US = 250_000
+"""The pause between the rounds that follow new snapshots. Large ones would soon fill a small quota."""
 _PAUSE_FACTOR = 9
 
 
@@ -36,15 +41,17 @@ class Rounds:
 
     def poll(self) -> None:
         """Start a round if one is due."""
-        pause_us = PAUSE_US if self._storage.has_deletions else IDLE_PAUSE_US
-        is_due = self._steady_us() >= self._ended_us + max(pause_us, _PAUSE_FACTOR * self._took_us)
-        if is_due and (self._task is None or self._task.done()):
+        if self._is_due() and (self._task is None or self._task.done()):
             self._task = asyncio.get_running_loop().create_task(self._in_background(), name=self._subject)
 
     def stop(self) -> None:
         """Abandon the background round."""
         if self._task is not None:
             self._task.cancel()
+
+    def _is_due(self) -> bool:
+        pause_us = PAUSE_US if self._storage.has_deletions else IDLE_PAUSE_US
+        return self._steady_us() >= self._ended_us + max(pause_us, _PAUSE_FACTOR * self._took_us)
 
     async def _round(self) -> bool:
         """Returns whether the next pause depends on this round's duration."""
@@ -87,15 +94,67 @@ class StoredErrors(Rounds):
         return not await self.remove_now(is_thorough=False)
 
 
-class Snapshots(Rounds):
-    """Runs `upkeep.snapshots`. In the background, it follows the deletion records of the partitions that
-    this node leads."""
+class _Superseded(Rounds):
+    """Follows the snapshots that this node accepts."""
+
+    def __init__(self, local: LocalLogs, new: NewSnapshots, log: FilteringBoundLogger) -> None:
+        super().__init__("superseded snapshots", local, log)
+        self._new = new
+
+    def _is_due(self) -> bool:
+        return bool(self._new.pending) and self._steady_us() >= self._ended_us + SUPERSEDED_PAUSE_US
+
+    async def _round(self) -> bool:
+        await self._new.remove_superseded(self._engine)
+        return False
+
+
+class _Sweeps(Rounds):
+    """Sweeps each partition that this node has begun to lead, and checks what retention has truncated."""
 
     def __init__(
-        self, local: LocalLogs, timestamp_us: Callable[[], int], log: FilteringBoundLogger
+        self, local: LocalLogs, new: NewSnapshots, removal: SnapshotRemoval, log: FilteringBoundLogger
+    ) -> None:
+        super().__init__("unused snapshots", local, log)
+        self._new, self._removal = new, removal
+        self._swept: dict[int, int] = {}
+        """By partition, the term of its last sweep."""
+
+    async def _round(self) -> bool:
+        if self._new.needs_sweep:
+            self._swept, self._new.needs_sweep = {}, False
+        for partition in self._local.led().partitions:
+            if self._swept.get(partition) != (term := self._local.replica.core.term_of(partition)):
+                await sweep(self._engine, streams_in(self._engine, ListStreams(partition, USUAL)))
+                self._swept[partition] = term
+        await self._removal.check_expired(self._engine)
+        return True
+
+
+class Snapshots(Rounds):
+    """Runs `upkeep.snapshots` and `upkeep.superseded_snapshots`. Its own rounds follow the deletion records
+    of the partitions that this node leads. The other work has its own, so that it delays no erasure."""
+
+    def __init__(
+        self,
+        local: LocalLogs,
+        new: NewSnapshots,
+        timestamp_us: Callable[[], int],
+        log: FilteringBoundLogger,
     ) -> None:
         super().__init__("snapshots", local, log)
         self._removal, self._timestamp_us = SnapshotRemoval(), timestamp_us
+        self._others = _Superseded(local, new, log), _Sweeps(local, new, self._removal, log)
+
+    def poll(self) -> None:
+        super().poll()
+        for each in self._others:
+            each.poll()
+
+    def stop(self) -> None:
+        super().stop()
+        for each in self._others:
+            each.stop()
 
     async def remove_now(self) -> None:
         """Check all partitions, so that a change of leaders leaves none out, and wait for the commits."""

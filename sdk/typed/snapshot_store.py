@@ -6,8 +6,8 @@ class, shape and schema version (`model.stream_names.snapshots`). So a program n
 was written for other fields, and an old and a new program do not replace each other's. If the user's grants
 do not cover that stream, one with a scoped name is used.
 
-Old snapshots are left to a retention policy. Deleting them here would need the role `delete`. The store
-itself removes those of a stream that has lost events (rule 107).
+The store itself removes the older snapshots (rule 161), and those of a stream that has lost events (rule
+107). Deleting them here would need the role `delete`.
 """
 
 import logging

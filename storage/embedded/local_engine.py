@@ -92,6 +92,7 @@ from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.reads.whole import MemoryBound
 from allsource.storage.model.requests import ListAllStreams, ListStreams, LogRead, StreamsPage
 from allsource.storage.model.stream_names.prefixes import Prefix
+from allsource.storage.model.stream_names.snapshots import USUAL, keeps_only_newest
 from allsource.storage.ordered_reader import merged_partitions
 from allsource.storage.reading.timers import QueuePage
 from allsource.storage.upkeep.scavenging import Scavenging
@@ -100,6 +101,7 @@ from allsource.storage.upkeep.snapshots import (
     check_stream,
     may_have_snapshots,
 )
+from allsource.storage.upkeep.superseded_snapshots import remove_superseded
 
 _OWN_LIMITS = Limits()
 """Limits that an application has lowered for its events do not apply to deletions and policies."""
@@ -293,6 +295,8 @@ class LocalEngine(ABC):
         for part in request.parts:
             if part.stream[0] == SYSTEM_PREFIX:
                 append = self._append_existing
+            elif USUAL in part.stream and append == self._append:
+                append = self._append_snapshots
         try:
             appended = await append(partition, request, checked)
         except EventIdConflict as error:
@@ -300,6 +304,18 @@ class LocalEngine(ABC):
             raise
         self._advance(appended.timestamp_us, partition)
         self._appends.notify()
+        return appended
+
+    async def _append_snapshots(
+        self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
+    ) -> AppendResult:
+        """Like `_append`, and remove the snapshots that it supersedes. The process may end before its next
+        background run, which repeats this after a failure."""
+        appended = await self._append(partition, request, checked)
+        for stream, _, version in appended.streams:
+            if version > 1 and keeps_only_newest(stream):
+                with suppress(AllsourceError):
+                    await remove_superseded(self, stream)
         return appended
 
     async def _append_existing(

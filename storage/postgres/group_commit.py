@@ -28,6 +28,7 @@ from allsource.storage.model.errors import Rejected
 from allsource.storage.model.expected import ANY, EXISTS
 from allsource.storage.model.partition import SYSTEM_PREFIX, tag_of
 from allsource.storage.model.stream_names.groups import is_probe_mark
+from allsource.storage.model.stream_names.snapshots import USUAL
 from allsource.storage.model.timer_rules.timed_append import with_timers
 from allsource.storage.model.timer_state.timer_records import timers_in
 from allsource.storage.postgres import timers
@@ -208,6 +209,7 @@ def can_share(request: AppendRequest) -> bool:
     return (
         (is_plain(request) or is_plain(request._replace(expected_tag=ANY, labels=())))
         and not stream.startswith(SYSTEM_PREFIX)
+        and USUAL not in stream  # the engine removes the snapshots that this one supersedes (rule 161)
         and sum([chunk.raw_size for chunk in chunks]) <= BYTES_MAX
         and sum([chunk.count for chunk in chunks]) <= ROWS_MAX
     )

@@ -10,6 +10,8 @@ Modules
     stored_errors    erases from a log the errors that groups have stored about removed events
     resolved_errors  finds the stored errors that a group no longer needs
     snapshots        removes the snapshots of removed events
+    superseded_snapshots
+                     removes the snapshots before a stream's newest
     erased_timers    finds the timers that may hold the data of erased events
     logs             the direct reads of a log that these need
 """

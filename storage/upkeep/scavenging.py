@@ -7,16 +7,20 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import msgspec
 
-from allsource.storage.engine import Engine, Paced
+from allsource.storage.engine import Engine, Paced, streams
 from allsource.storage.model.answers import ScavengeResult
 from allsource.storage.model.cleanup.retention_plan import Progress
 from allsource.storage.model.deletion.erasure_receipt import ErasedTimers, summarized
 from allsource.storage.model.deletion.retention import Policies
+from allsource.storage.model.stream_names.snapshots import USUAL
 from allsource.storage.upkeep.holders import Holders
 from allsource.storage.upkeep.scheduler import Run
 from allsource.storage.upkeep.snapshots import PROGRESS_KEY, SnapshotRemoval, deletion_streams
+from allsource.storage.upkeep.superseded_snapshots import sweep
 
-_CONFIRMED, _ERASED_TIMERS = "confirmed", "erased-timers"
+SWEEP_EVERY_US = 86_400_000_000
+"""An append removes the snapshots that it supersedes, unless it is interrupted or may not delete."""
+_CONFIRMED, _ERASED_TIMERS, _SWEPT = "confirmed", "erased-timers", "snapshots-swept"
 
 
 class Scavenging(ABC):
@@ -26,6 +30,7 @@ class Scavenging(ABC):
         """`policies` returns those that are in effect."""
         self.engine, self.policies, self.holders = engine, policies, Holders(engine)
         self._snapshots = SnapshotRemoval()
+        self._swept_us = 0
 
     @abstractmethod
     async def stored(self, key: str) -> bytes:
@@ -90,6 +95,17 @@ class Scavenging(ABC):
             await snapshots.check_all(engine)
         else:
             await snapshots.check_new(engine, await deletion_streams(engine), run.now_us)
+            await snapshots.check_expired(engine)
         if snapshots.progress != progress:
             await self.store(PROGRESS_KEY, snapshots.progress, syncs=False)
-        return ScavengeResult(expired, await self.purge(run))
+        removed = await self.purge(run)
+        if not run.is_thorough:
+            await self._sweep_if_due(engine, run.now_us)
+        return ScavengeResult(expired, removed)
+
+    async def _sweep_if_due(self, engine: Engine, now_us: int) -> None:
+        if abs(now_us - self._swept_us) >= SWEEP_EVERY_US:
+            self._swept_us = int(await self.stored(_SWEPT) or 0)  # by any process
+        if abs(now_us - self._swept_us) >= SWEEP_EVERY_US:
+            await sweep(engine, streams(engine, USUAL))
+            await self.store(_SWEPT, b"%d" % now_us, syncs=False)

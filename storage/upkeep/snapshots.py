@@ -32,11 +32,14 @@ from allsource.storage.model.stream_names.snapshots import (
     prefix_in,
     prefixes_for,
 )
+from allsource.storage.upkeep.superseded_snapshots import sweep
 
 PROGRESS_KEY = "snapshots-checked"
 """Where a repository stores `SnapshotRemoval.progress`."""
 AGAIN_AFTER_US = 60_000_000
 """The time between the two checks of a record. An older record gets only one."""
+EXPIRED_EVERY_S = 60.0
+"""The time between two checks of the streams that retention has truncated, which it may do all the time."""
 FEW_STREAMS = 16
 """The snapshots of this many streams are looked up by prefix. For more, a listing may be cheaper."""
 NAMES_PER_LOOKUP = 1000
@@ -65,6 +68,9 @@ class SnapshotRemoval:
         """Likewise, the last one that needs no further check."""
         self._again: deque[tuple[float, _Records]] = deque()
         """The second checks, with their times."""
+        self._expired = _Records(set(), {})
+        """The streams for `check_expired`."""
+        self._expired_due_s = 0.0
         self._may_have_former_names = True
         """Whether a snapshot stream may have a name that begins with its class. No lookup finds that."""
 
@@ -80,17 +86,18 @@ class SnapshotRemoval:
             self._checked[records] = max(version, self._checked.get(records, 0))
 
     async def check_all(self, engine: Engine) -> None:
-        """Remove every outdated snapshot, including those that retention alone has outdated."""
+        """Remove every outdated snapshot, and sweep the superseded ones."""
         found = _Records(set(), {})
         for records in await deletion_streams(engine):
             async for record in _records(engine, records, 0):
-                _add(found, record, with_expiries=True)
+                _add(found, record, found)
         self._may_have_former_names = True  # an import can bring them
         await self._check(engine, found.streams)
+        await sweep(engine, streams_with(engine, USUAL))
 
     async def check_new(self, engine: Engine, heads: Mapping[str, int], now_us: int) -> None:
         """Make the checks that are due. `heads` has the version of each of the caller's deletion streams.
-        Retention's records are passed over, because they can arrive all the time."""
+        Retention's records are left to `check_expired`."""
         old, new = _Records(set(), {}), _Records(set(), {})
         unfinished = {records for _, waiting in self._again for records in waiting.versions}
         for records, version in heads.items():
@@ -100,7 +107,7 @@ class SnapshotRemoval:
                 async for record in _records(engine, records, known):
                     if record.timestamp_us > now_us - AGAIN_AFTER_US:
                         unfinished.add(records)
-                    _add(new if records in unfinished else old, record, with_expiries=False)
+                    _add(new if records in unfinished else old, record, self._expired)
         due = [waiting for due_s, waiting in self._again if due_s <= monotonic()]
         await self._check(engine, new.streams.union(old.streams, *(each.streams for each in due)))
         self._checked |= old.versions | new.versions
@@ -109,6 +116,19 @@ class SnapshotRemoval:
             self._finished |= self._again.popleft()[1].versions
         if new.versions:
             self._again.append((monotonic() + AGAIN_AFTER_US / 1e6, new))
+
+    async def check_expired(self, engine: Engine) -> None:
+        """Check the streams that retention has truncated, if that is due. It lists only the usual names,
+        so it costs one empty listing in a store without snapshots."""
+        if (streams := self._expired.streams) and monotonic() >= self._expired_due_s:
+            self._expired, self._expired_due_s = _Records(set(), {}), monotonic() + EXPIRED_EVERY_S
+            try:
+                if not await _check_by_listing(engine, streams, USUAL):
+                    for stream in streams:
+                        await check_stream(engine, stream)
+            except BaseException:
+                self._expired.streams.update(streams)
+                raise
 
     async def _check(self, engine: Engine, streams: Collection[str]) -> None:
         if len(streams) <= FEW_STREAMS or not await _check_by_listing(engine, streams):
@@ -141,11 +161,11 @@ async def check_stream(engine: Engine, stream: str) -> None:
                 await _truncate(engine, info.stream)
 
 
-async def _check_by_listing(engine: Engine, streams: Collection[str]) -> bool:
+async def _check_by_listing(engine: Engine, streams: Collection[str], under: str = "") -> bool:
     """Like `check_stream` for each stream. Gives up, and returns False, once lookups would be cheaper."""
     prefixes, count = {prefix for stream in streams for prefix in prefixes_for(stream)}, 0
     checks_all = len(streams) > STREAMS_MAX
-    async with aclosing(streams_with(engine, "")) as infos:
+    async with aclosing(streams_with(engine, under)) as infos:
         async for info in infos:
             if _has_snapshots(info) and (checks_all or prefix_in(info.stream) in prefixes):
                 await _truncate(engine, info.stream)
@@ -160,11 +180,11 @@ async def _records(engine: Engine, records: str, after: int) -> AsyncIterator[Ev
             yield record
 
 
-def _add(found: _Records, record: Event, *, with_expiries: bool) -> None:
+def _add(found: _Records, record: Event, expired: _Records) -> None:
     command, state = record_of(record.data, record.metadata)
-    is_wanted = may_have_snapshots(command.stream) and (with_expiries or not state.by_retention)
-    if is_wanted and len(found.streams) <= STREAMS_MAX:
-        found.streams.add(command.stream)
+    streams = (expired if state.by_retention else found).streams
+    if may_have_snapshots(command.stream) and len(streams) <= STREAMS_MAX:
+        streams.add(command.stream)
     found.versions[record.stream] = record.version
 
 

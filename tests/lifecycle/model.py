@@ -174,6 +174,12 @@ class Model:
         with_data = (one for one in self.live() if not one.erased)
         return [one for one in with_data if any(has_changed(*each) for each in one.folded)]
 
+    def superseded_snapshots(self) -> list[Stored]:
+        """The live snapshots that are not the last of their stream (rule 161)."""
+        return [
+            one for one in self.live() if one.is_snapshot and one.version < self.streams[one.stream].version
+        ]
+
     def has_lost_only_snapshots(self, partition: int | None = None) -> bool:
         """Whether readers can tell that only snapshots were deleted, in this partition or in any. They
         cannot after a restore, which may have kept a gap without its deletion record."""

@@ -125,6 +125,8 @@ def note_expired(world: World) -> None:
         event.expired = True
     for snapshot in world.model.outdated_snapshots(lambda event: event.deleted or event.expired):
         snapshot.expired = True
+    for snapshot in world.model.superseded_snapshots():
+        snapshot.expired = True
 
 
 def policies_are_applied(world: World) -> None:

@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 from allsource.storage.concurrency.event_loop import new_event_loop
 from tests.lifecycle import (  # noqa: F401 (they add to `STEPS`)
+    disk_steps,
     namespace_command_steps,
     namespace_steps,
     oracle,

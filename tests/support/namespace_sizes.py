@@ -1,5 +1,6 @@
 """Counts a namespace's size as a client can, to compare it with what the nodes report."""
 
+from allsource.storage.model.cleanup.namespace_sizes import LABEL_BYTES
 from allsource.storage.model.packing import pack
 
 
@@ -8,7 +9,13 @@ async def counted(client, namespace, timed_streams=()):
     size = slack = 0
     for prefix in namespace.stream_prefixes:
         for info in await client.list_streams(prefix=prefix):
+            previous = ()
             async for event in client.stream(info.stream):
+                # Labels count once for each append, and a reader cannot tell where one ends.
+                labels = sum(LABEL_BYTES + len(label.encode()) for label in event.labels)
+                size += labels * (event.labels != previous)
+                slack += labels * (event.labels == previous)
+                previous = event.labels or previous
                 packed = len(pack((bytes(16), event.type, event.data, event.metadata, 0)))
                 size += 0 if event.erased else packed
                 # A chunk's array adds a byte. An import can append an event that only looks erased.

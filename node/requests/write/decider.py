@@ -32,6 +32,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.lookups import STEP_WORK, LimitReached
 from allsource.storage.model.partition import DOT_SEGMENTS, dot_segment_refused
+from allsource.storage.model.stream_names.snapshots import USUAL
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
 from allsource.storage.model.timer_state.timer_scan import TimerScan
 from allsource.storage.pacing import Interrupted
@@ -153,6 +154,8 @@ class Decider:
         for part in new.append.parts:
             if part.first_version == 1 and part.stream in DOT_SEGMENTS and not self._policy.allows_reserved:
                 return dot_segment_refused(part.stream)
+            if USUAL in part.stream:
+                self._policy.snapshots.note(part.stream, part.last_version)
         return Skipping(new, skipped) if skipped else new
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from allsource.config.schema import Limits
 from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.namespace_quota import NamespaceQuotas
+from allsource.storage.upkeep.superseded_snapshots import NewSnapshots
 
 
 @dataclass(frozen=True)
@@ -19,6 +20,8 @@ class AppendPolicy:
     tag_bytes_of: Callable[[str], int | None]
     """How many bytes a user may store under one tag, or None for no limit."""
     quotas: NamespaceQuotas = field(default_factory=NamespaceQuotas)
+    snapshots: NewSnapshots = field(default_factory=NewSnapshots)
+    """Learns of the accepted snapshots, which supersede earlier ones (rule 161)."""
 
     @property
     def allows_reserved(self) -> bool:

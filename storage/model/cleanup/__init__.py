@@ -7,6 +7,7 @@ Modules
     retention_cursor which streams a round must examine
     retention_cache  stores the cursors and sizes
     namespace_sizes  counts the live bytes of each namespace, for its quota
+    waiting_bytes    its removed bytes that are still in the log
     backup_wait      which deletions scavenging leaves for the next backup
     scavenge         rewrites a log without its deleted data
     pace             lets a node pause these steps while its disk is slow

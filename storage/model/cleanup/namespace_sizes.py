@@ -1,4 +1,4 @@
-"""Counts the bytes of each namespace's live events, timers and marks in a partition's committed log.
+"""Counts the bytes of each namespace's live events, labels, timers and marks in a committed log.
 
 Each prefix has a tally of its own, so a namespace keeps its size when it gets another. The count is exact
 as of one log index. Three kinds of work advance it, in this order of priority:
@@ -7,6 +7,8 @@ as of one log index. Three kinds of work advance it, in this order of priority:
 2. A **removal** subtracts what the deletion records of one page have removed. It finds the events through
    the index, so it costs as much as was deleted, whatever the size of the log.
 3. **Filling** reads the entries from before a namespace was declared, once.
+
+What leaves the size waits for scavenging, and is counted apart until then (`waiting_bytes`).
 
 A removal needs the events, so scavenging must not pass the saved count (rule 147). If it has, the saved
 count is ignored, and everything is counted again.
@@ -24,19 +26,28 @@ import msgspec
 from allsource.storage.model.cleanup.pace import UNPACED, Pace
 from allsource.storage.model.cleanup.retention_cache import CacheStore
 from allsource.storage.model.cleanup.retention_sizes import live_runs
-from allsource.storage.model.cleanup.scavenge import ScavengeStore, rewritten_as_of
-from allsource.storage.model.deletion.deletions import DeletionState, merged, record_in
-from allsource.storage.model.deletion.views import DeletionView
-from allsource.storage.model.entry import GAP, Append, Entry, LocatedPart, with_deletions
+from allsource.storage.model.cleanup.scavenge import Scavenge, ScavengeStore, rewritten_as_of
+from allsource.storage.model.cleanup.waiting_bytes import Notes, WaitingBytes, note
+from allsource.storage.model.deletion.deletions import INTACT, DeletionState, mark_name, merged, record_in
+from allsource.storage.model.deletion.views import DeletionView, state_at
+from allsource.storage.model.entry import GAP, Append, Entry, LocatedPart, Part, with_deletions
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.log import StreamSlice
+from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.recovery.forced import RESTORED
 from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespace, Namespaces
-from allsource.storage.model.timer_state.timer_records import COUNT_MARK, STREAM_MARKS, pending_bytes
+from allsource.storage.model.timer_state.timer_records import (
+    COUNT_MARK,
+    STREAM_MARKS,
+    pending_bytes,
+    stream_mark,
+)
 
 MARK_BYTES = 64
 """What a mark counts besides its name. Groups' marks belong to no namespace."""
+LABEL_BYTES = 32
+"""What a label counts besides its text, for its row in the index."""
 SAVE_AFTER_BYTES = 4 << 20
 """The count is saved once its loss would repeat the reading of this much of the log."""
 _PAGE_BYTES = 64 << 10
@@ -59,11 +70,12 @@ class Tally(msgspec.Struct, array_like=True):
     declared: int
     filled: int = 0
     size: int = 0
+    waiting: WaitingBytes = msgspec.field(default_factory=WaitingBytes)
     removals: int = 0
     """How many streams have removed events that are not yet subtracted."""
     new_events: int = 0
     new_bytes: int = 0
-    """What was appended since `take_appended`."""
+    """What this replica has appended as a leader since `take_appended`."""
 
     def has(self, index: int) -> bool:
         """Whether the entry at this index is counted."""
@@ -80,6 +92,18 @@ class _Saved(msgspec.Struct, array_like=True):
     replica: tuple[int, bytes | None, list[int]]
     """See `_identity`."""
     tallies: dict[str, tuple[int, int, int]]
+    waiting: dict[str, WaitingBytes] | None = None
+    """None in a count of 0.13, which also lacks the labels."""
+
+
+class _Held(NamedTuple):
+    """What a mark counts: its name, or its stream's pending timers."""
+
+    size: int = 0
+    record_bytes: int = 0
+    """The length of that timer record."""
+    superseded_bytes: int = 0
+    """The length of the earlier ones among the same appends."""
 
 
 class _Removed(NamedTuple):
@@ -92,6 +116,11 @@ class _Removed(NamedTuple):
     tally: Tally
     counted: Tally
     """The tally at that time. Filling counts later entries by the newer state."""
+    waiting: Notes
+    record: int
+    """The log index of the last record that has removed them."""
+    only_truncates: bool
+    """Otherwise, clearing also removes the stream's timer records."""
 
 
 class Written:
@@ -141,6 +170,8 @@ class PartitionSizes:
         """The caller raises it as entries are committed."""
         self.namespaces = NO_NAMESPACES
         """The caller sets them. `step` applies them."""
+        self.led_term = 0
+        """The caller sets it to the last term that the replica has led. Only its entries are traffic."""
         self.index = bound
         """The log index as of which the sizes hold."""
         self.tallies: dict[str, Tally] = {}
@@ -155,6 +186,8 @@ class PartitionSizes:
         self._read = pace.read
         self._key = f"namespace-sizes/{partition}"
         self._opened_at = bound
+        self._cleared = 0
+        """No deletion up to this index waits for a backup."""
         self._declared: Namespaces | None = None
         self._tally_of: Callable[[str], Tally | None] = lambda name: None
         """For a stream or a mark."""
@@ -177,6 +210,13 @@ class PartitionSizes:
     def step(self) -> bool:
         """Work for a short time. Returns False if nothing is left. Raises the errors of the store."""
         return not next(self._steps)
+
+    def note_scavenged(self, run: Scavenge) -> None:
+        """Release what a finished run has removed from the log."""
+        self._cleared = run.reached().for_backup
+        for prefix, tally in self.tallies.items():
+            if tally.waiting.release(run.reached(prefix)):
+                self._unsaved_bytes = SAVE_AFTER_BYTES
 
     def _work(self) -> Iterator[bool | None]:
         """Yields True when idle. A page of following or filling ends before other work begins."""
@@ -209,13 +249,19 @@ class PartitionSizes:
         with suppress(msgspec.DecodeError):  # none is saved
             saved = msgspec.msgpack.decode(self._store.get_meta(self._key) or b"", type=_Saved)
             is_current = rewritten_as_of(self._store, self._partition) <= saved.index
-            if is_current and saved.replica == self._identity(saved.index):
+            is_whole = saved.waiting is not None or not (
+                self._store.has_format_4 or self._store.has_deletions
+            )
+            if is_current and is_whole and saved.replica == self._identity(saved.index):
                 self.index = self.saved = saved.index
-                self.tallies = {key: Tally(*values) for key, values in saved.tallies.items()}
+                for key, values in saved.tallies.items():
+                    self.tallies[key] = Tally(*values, (saved.waiting or {}).get(key, WaitingBytes()))
 
     def _save(self) -> Iterator[None]:
         tallies = {key: (each.declared, each.filled, each.size) for key, each in self.tallies.items()}
-        saved = _Saved(self.index, (yield from self._read(self._identity, self.index)), tallies)
+        identity = yield from self._read(self._identity, self.index)
+        waiting = {key: each.waiting for key, each in self.tallies.items() if each.waiting}
+        saved = _Saved(self.index, identity, tallies, waiting)
         with suppress(Unavailable):  # scavenging must continue on a full disk
             self._store.stage_meta({self._key: msgspec.msgpack.encode(saved)})
         self.saved, self._unsaved_bytes = self.index, 0
@@ -271,9 +317,9 @@ class PartitionSizes:
         entries = yield from self._page(self.index, bound, self.written.take(self.index, bound))
         last = min(bound, entries[-1].index)  # a gap can end later
         marked: list[Append] = []
-        tally_of = self._tally_of
+        tally_of, led_term, may_have_labels = self._tally_of, self.led_term, self._store.has_format_4
         for entry in entries:
-            is_new = entry.index > self._opened_at
+            is_new = entry.term == led_term and entry.index > self._opened_at
             for append in entry.appends:
                 if append.marks:
                     marked.append(append)
@@ -284,43 +330,53 @@ class PartitionSizes:
                             if is_new:
                                 tally.new_events += chunk.count
                                 tally.new_bytes += chunk.raw_size
-        for name, (tally, size) in self._held_in(marked).items():
-            replaced = yield from self._read(self._counted_size, name, tally)
-            tally.size += size - replaced
-        if removed := (yield from self._removed_by(with_deletions(entries), last)):
+                        if may_have_labels and part.labels:
+                            tally.size += _label_bytes(part)
+        removed = yield from self._removed_by(with_deletions(entries), last)
+        emptied = {stream_mark(each.stream): each for each in removed if not each.only_truncates}
+        for name, (tally, held) in self._held_in(marked).items():
+            replaced = yield from self._read(self._counted, name, tally)
+            tally.size += held.size - replaced.size
+            waiting = emptied[name].waiting if name in emptied else tally.waiting.for_window
+            note(waiting, last, replaced.record_bytes + held.superseded_bytes)
+        if removed:
             self._removals.append(self._subtract(removed))
         self.index = last
 
-    def _held_in(self, appends: Iterable[Append]) -> dict[str, tuple[Tally, int]]:
-        """By mark, what it holds after these appends: its name, or a stream's timers."""
-        held: dict[str, tuple[Tally, int]] = {}
+    def _held_in(self, appends: Iterable[Append]) -> dict[str, tuple[Tally, _Held]]:
+        """By mark, what it holds after these appends."""
+        held: dict[str, tuple[Tally, _Held]] = {}
         for append in appends:
             for name, _, _ in append.marks:
                 if (tally := self._tally_of(name)) is not None:
-                    held[name] = tally, MARK_BYTES + len(name)
+                    held[name] = tally, _Held(MARK_BYTES + len(name))
             for name, record in append.timers:
                 stream, size = pending_bytes(record)
                 if (tally := self._tally_of(stream)) is not None:
-                    held[name] = tally, size
+                    _, old = held.get(name, (tally, _Held()))
+                    held[name] = tally, _Held(size, len(record), old.record_bytes + old.superseded_bytes)
         return held
 
-    def _counted_size(self, name: str, tally: Tally) -> int:
+    def _counted(self, name: str, tally: Tally) -> _Held:
         mark = self._store.mark(self._partition, name, index_max=self.index)
         if mark is None or not tally.has(mark.index):
-            return 0
+            return _Held()
         if not name.startswith(STREAM_MARKS):
-            return MARK_BYTES + len(name)
+            return _Held(MARK_BYTES + len(name))
         (entry,) = self._store.entries_at(self._partition, [mark.index])
-        return pending_bytes(dict(entry.appends[mark.ordinal].timers)[name])[1]
+        record = dict(entry.appends[mark.ordinal].timers)[name]
+        return _Held(pending_bytes(record)[1], len(record))
 
     def _removed_by(self, entries: list[Entry], last: int) -> Generator[None, None, list[_Removed]]:
         erased: dict[str, list[tuple[int, int]]] = {}
+        newest: dict[str, tuple[int, bool]] = {}
         for entry in entries:
             for located in entry.located_parts():
                 if located.part.chunks and located.part.stream.startswith(DELETIONS):
                     command, state = record_in(entry.chunks(located)[0])
                     ranges = (command.versions or state.erased) if command.operation == "erase" else ()
                     erased.setdefault(command.stream, []).extend(ranges)
+                    newest[command.stream] = entry.index, command.only_truncates
         if not erased:
             return []
         views, removed = [DeletionView(self._store, self._partition, at) for at in (self.index, last)], []
@@ -329,9 +385,19 @@ class PartitionSizes:
                 before = yield from self._read(views[0].state_of, stream)
                 after = yield from self._read(views[1].state_of, stream)
                 versions.append((before.first_version, after.first_version - 1))
-                removed.append(_Removed(stream, versions, before, after, tally, replace(tally)))
+                waiting = tally.waiting.for_round
+                if after.first_version > before.first_version:
+                    waiting = yield from self._notes_for(tally, stream, after)
+                counted = replace(tally)
+                removed.append(
+                    _Removed(stream, versions, before, after, tally, counted, waiting, *newest[stream])
+                )
                 tally.removals += 1
         return removed
+
+    def _notes_for(self, tally: Tally, stream: str, state: DeletionState) -> Generator[None, None, Notes]:
+        cleared, _ = yield from self._read(state_at, self._store, self._partition, stream, self._cleared)
+        return tally.waiting.of_events(stream, cleared, state)
 
     def _subtract(self, removed: list[_Removed]) -> Iterator[None]:
         parts: dict[int, list[tuple[int, _Removed]]] = {}
@@ -366,6 +432,7 @@ class PartitionSizes:
                 had = yield from self._read(_live_bytes, entry, located, each.before)
                 has = yield from self._read(_live_bytes, entry, located, each.after)
                 each.tally.size -= had - has
+                note(each.waiting, each.record, had - has)
 
     def _fill(self) -> Iterator[None]:
         """Count a page for the tallies that have come least far. They join the others on the way."""
@@ -380,10 +447,16 @@ class PartitionSizes:
                     state = yield from self._read(view.state_of, stream)
                     size = yield from self._read(_live_bytes, entry, located, state)
                     tally.size += size
-            for name, (tally, size) in self._held_in(entry.appends).items():
-                if size and tally.filled == after < tally.declared:
+                    if state is not INTACT and (gone := _live_bytes(entry, located, INTACT) - size):
+                        record = yield from self._read(self._newest_index, mark_name(stream))
+                        note((yield from self._notes_for(tally, stream, state)), record, gone)
+            for name, (tally, held) in self._held_in(entry.appends).items():
+                if tally.filled == after < tally.declared:
                     newest = yield from self._read(self._newest_index, name)
-                    tally.size += size if newest == entry.index else 0
+                    is_newest = newest == entry.index
+                    tally.size += held.size if is_newest else 0
+                    gone = held.superseded_bytes + (0 if is_newest else held.record_bytes)
+                    note(tally.waiting.for_window, newest, gone)
         for tally in self._unfilled:
             if tally.filled == after:
                 tally.filled = min(*ends, entries[-1].index)
@@ -397,4 +470,10 @@ class PartitionSizes:
 
 
 def _live_bytes(entry: Entry, located: LocatedPart, state: DeletionState) -> int:
-    return sum([size for _, _, size in live_runs(entry, located, state)])
+    """A part's labels count as long as any of its events."""
+    size = sum([size for _, _, size in live_runs(entry, located, state)])
+    return size and size + _label_bytes(located.part)
+
+
+def _label_bytes(part: Part) -> int:
+    return label_bytes([part.labels]) + LABEL_BYTES * len(part.labels)

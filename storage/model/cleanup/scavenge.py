@@ -41,6 +41,7 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.backup_wait import BackupWait
 from allsource.storage.model.cleanup.pace import UNPACED, Pace
 from allsource.storage.model.cleanup.retention_sizes import RetentionLog
+from allsource.storage.model.cleanup.waiting_bytes import Scavenged
 from allsource.storage.model.deletion.deletions import (
     INTACT,
     Deletion,
@@ -244,6 +245,12 @@ class Scavenge:
         # `COUNT_MARK` exists once the partition has had a timer.
         if self._store.has_format_4 and (yield from self._read(self._mark, COUNT_MARK)) is not None:
             yield from self._prune("timers")
+
+    def reached(self, prefix: str = "") -> Scavenged:
+        """How far the finished run has come, for the streams of a namespace's prefix, or else for all."""
+        has_ended = prefix and self._wait and self._wait.has_ended_for(prefix)
+        cleared = self._bound if has_ended else self._clearable.bound
+        return Scavenged(self._bound, cleared, self._pruned["timers"])
 
     # -- finding the affected entries
 

@@ -17,6 +17,8 @@ PREFIX_BYTES_MAX = 48
 SCHEDULES = "schedule-"
 """What precedes a schedule's name in that of its stream."""
 QUOTA_WARNING_PERCENT = 80
+WAITING_QUOTAS = 3
+WAITING_BYTES_MIN = 1 << 20
 IMPORT_MARKS, OUTBOX_MARKS = "import:", "outbox:"
 """What the marks of imports and relays begin with. In a namespace, one of its prefixes comes first."""
 RESERVED = (
@@ -61,6 +63,18 @@ def bare_name(name: str) -> str:
     if any(each.startswith(name) for each in derived):
         return ""
     return next((name.removeprefix(each) for each in derived if name.startswith(each)), name)
+
+
+def waiting_max(quota_bytes: int) -> int:
+    """How many removed bytes of a namespace may wait for a backup or a scavenge (rule 160)."""
+    return max(WAITING_QUOTAS * quota_bytes, WAITING_BYTES_MIN)
+
+
+def is_near_hold(waiting_bytes: int, quota_bytes: int | None) -> bool:
+    """Whether so many waiting bytes call for a warning."""
+    return quota_bytes is not None and 100 * waiting_bytes >= QUOTA_WARNING_PERCENT * waiting_max(
+        quota_bytes
+    )
 
 
 def overlap(one: str, other: str) -> bool:

@@ -74,6 +74,11 @@ def is_snapshot_stream(stream: str) -> bool:
     return "snapshots" in stream and bool(_NAME.fullmatch(stream) or aggregate_stream(stream))
 
 
+def keeps_only_newest(stream: str) -> bool:
+    """Whether an `Aggregate`'s snapshot stream can have this name. Each such name has `USUAL` in it."""
+    return USUAL in stream and _NAME.fullmatch(stream) is not None and not aggregate_stream(stream)
+
+
 def is_unselected_snapshot(stream: str, event_type: str, types: Collection[str], prefix: Prefix) -> bool:
     """Whether this event is a snapshot that a group with these `types` and this `prefix` has not asked for.
     A scoped one is among the application's streams, and is never selected."""

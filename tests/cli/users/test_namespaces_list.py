@@ -84,7 +84,7 @@ def test_an_operator_sees_the_figures_of_every_namespace(ask):
     shop, bank, mail = json.loads(ask("watch", "namespaces list --json"))
     assert shop["size_bytes"] > shop["quota_bytes"] == 1024
     assert shop["rejections"] == 1
-    assert shop.keys() >= {"growth_bytes_per_s", "events_per_s", "bytes_per_s", "counting"}
+    assert shop.keys() >= {"growth_bytes_per_s", "events_per_s", "bytes_per_s", "counting", "waiting_bytes"}
     assert [each["stuck_groups"] for each in (shop, bank, mail)] == [[], ["bank-stuck"], []]
     _, shop, bank, _ = ask("watch", "namespaces list").splitlines()
     assert re.match(r"shop +shop- +\d+K +1K +\d{3,}%", shop)

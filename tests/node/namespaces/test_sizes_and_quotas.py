@@ -12,6 +12,7 @@ from allsource.node.namespaces import service
 from allsource.node.namespaces.counting import Counting
 from allsource.storage.model.cleanup.namespace_sizes import PartitionSizes
 from allsource.storage.model.entry import Mark
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.namespaces import Namespace
 from tests.node.users import write_users
 from tests.support.namespace_sizes import counted, is_within, reported
@@ -227,6 +228,22 @@ async def test_every_node_knows_the_size_across_a_failover_and_a_restart(tmp_pat
             with pytest.raises((QuotaExceeded, OutcomeUnknown)) as caught:
                 await site.client.append(stream, events())
             assert caught.value.details.get("reason", caught.value.code) == QuotaExceeded.code
+
+
+async def test_a_leader_does_not_report_what_it_has_received_as_a_follower(tmp_path, monkeypatch):
+    async with site_of(tmp_path, 3, replication_factor=3) as site:
+        site.declare()
+        await site.sizes_are_right()
+        with monkeypatch.context() as patch:  # the counts lag, as that of a new replica does
+            patch.setattr(Counting, "_step", lambda *_: False)
+            await asyncio.gather(*[site.client.append(stream, events()) for stream in STREAMS])
+            replica = site.member("n2").tasks.namespaces._replica
+            elsewhere = [each for each in STREAMS if not replica.is_leader(partition_of(each, PARTITIONS))]
+            await site.nodes.stop("n2")
+            await asyncio.gather(*[site.client.read_stream(stream) for stream in STREAMS])
+        await site.sizes_are_right()
+        samples = [each for node in ("n1", "n3") for each in site.member(node).tasks.namespaces.samples()]
+        assert sum(each[1] for each in samples if each[0] == "namespace_appended_events") <= len(elsewhere)
 
 
 async def test_a_cluster_without_namespaces_counts_and_reports_nothing(tmp_path, monkeypatch):

@@ -50,6 +50,17 @@ def test_a_peer_that_does_not_know_a_new_prefix_yet_counts_for_the_others():
     ] == (35, True)
 
 
+def test_of_equal_replicas_the_best_scavenged_counts():
+    stuck, scavenged = (Report(["shop-"], [ReplicaSizes(0, 9, [10], [], [each])], {}) for each in (700, 50))
+    other = Report(["shop-"], [ReplicaSizes(1, 3, [10], [], [4])], {})
+    assert total(stuck, scavenged, other).waiting == 54
+
+
+def test_a_report_of_the_previous_release_has_no_waiting_bytes():
+    encoded = msgspec.msgpack.encode([["shop-"], [[0, 1, [10], []]], {}])
+    assert total(msgspec.msgpack.decode(encoded, type=Report), partitions=1) == (10, False, Traffic(), 0)
+
+
 def test_a_report_whose_rows_do_not_match_is_invalid():
     encoded = msgspec.msgpack.encode([["shop-"], [[0, 1, [], []]], {}])
     with pytest.raises(msgspec.DecodeError):

@@ -3,11 +3,11 @@ with writes, scavenging and restarts."""
 
 from unittest.mock import patch
 
+import msgspec
 import pytest
 
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.cleanup.namespace_sizes import MARK_BYTES, PartitionSizes
-from allsource.storage.model.cleanup.scavenge import Scavenge
+from allsource.storage.model.cleanup.namespace_sizes import LABEL_BYTES, MARK_BYTES
 from allsource.storage.model.deletion.deletions import deletion, erasure, truncation
 from allsource.storage.model.errors import DiskFull
 from allsource.storage.model.log import PartitionWrite
@@ -16,33 +16,9 @@ from allsource.storage.model.stream_names.namespaces import Namespace, Namespace
 from allsource.storage.reading.log_view import LogView
 from tests.storage import scavenge_contract, timer_log_contract
 from tests.storage.contract import PARTITIONS, P
-from tests.storage.scavenge_contract import ALWAYS, NEVER, TAG, Writer
+from tests.storage.scavenge_contract import ALWAYS, NEVER, Writer
 from tests.storage.timer_log_contract import TimerWriter
-
-A, B = Namespace("a", ("a",)), Namespace("b", ("b",))
-IN_A, IN_B = f"a{{{TAG}}}", f"b{{{TAG}}}"
-
-
-def opened(writer, *namespaces, number=0):
-    count = PartitionSizes(writer.storage, P, number, writer.last)
-    count.namespaces = Namespaces(namespaces)
-    return count
-
-
-def finish(count, writer):
-    count.bound = writer.last
-    while count.step():
-        pass
-
-
-def save(count, writer):
-    count.bound = count.save_at = writer.last
-    while count.saved < writer.last:
-        assert count.step()
-
-
-def size_of(count, namespace):
-    return count.tallies[namespace.prefixes[0]].size
+from tests.support.counts import IN_A, IN_B, A, B, finish, opened, save, scavenge, size_of, waiting_of
 
 
 def check(count, writer, namespace):
@@ -60,6 +36,14 @@ def check(count, writer, namespace):
         size += sum(
             len(pack(timer)) for timer in log.timers(stream)[0].pending if stream.startswith(prefixes)
         )
+    live = {(e.stream, e.version) for e in events}
+    size += sum(
+        LABEL_BYTES + len(label.encode())
+        for entry in writer.entries()
+        for part in entry.parts
+        if any((part.stream, part.first_version + at) in live for at in range(part.count))
+        for label in part.labels
+    )
     size += sum(MARK_BYTES + len(name) for name in writer.storage.mark_names(P, prefixes[0], "", 9))
     assert size <= size_of(count, namespace) <= size + len(events)
     assert not count.is_provisional(count.tallies[namespace.prefixes[0]])
@@ -87,14 +71,15 @@ def test_the_count_is_exact_after_any_interleaving(kind, streams, seed, monkeypa
         if roll < 0.06:
             count.namespaces = Namespaces(random.sample(every, random.randint(1, 3)))
         elif roll < 0.12:
-            save(count, writer)
-            list(Scavenge(writer.storage, P, writer.last, random.choice((NEVER, ALWAYS))).steps())
+            scavenge(count, writer, random.choice((NEVER, ALWAYS)))
         elif roll < 0.16:
             count = opened(writer, *count.namespaces)
     count.namespaces = Namespaces(every)
     finish(count, writer)
     for namespace in every:
         check(count, writer, namespace)
+    scavenge(count, writer, is_thorough=True)
+    assert not any(waiting_of(count, namespace) for namespace in every)
 
 
 @pytest.fixture
@@ -212,6 +197,32 @@ def test_a_saved_count_is_of_one_replica(writer):
     finish(opened(writer, A), writer)
     assert opened(writer, A).tallies
     assert not opened(writer, A, number=1).tallies
+
+
+@pytest.mark.parametrize("has_deletions", [False, True])
+def test_a_count_of_the_previous_release_is_used_unless_it_may_lack_something(has_deletions):
+    writer, key = Writer(MemoryStorage(partition_count=PARTITIONS)), f"namespace-sizes/{P}"
+    writer.write(writer.request(IN_A, 3)._replace(labels=()))
+    if has_deletions:
+        writer.remove(truncation(IN_A, 2))
+    finish(count := opened(writer, A), writer)
+    index, replica, tallies, _ = msgspec.msgpack.decode(writer.storage.get_meta(key))
+    writer.storage.put_meta({key: msgspec.msgpack.encode([index, replica, tallies])})
+
+    upgraded = opened(writer, A)
+    assert bool(upgraded.tallies) != has_deletions
+    finish(upgraded, writer)
+    assert (size_of(upgraded, A), waiting_of(upgraded, A)) == (size_of(count, A), waiting_of(count, A))
+
+
+def test_only_the_entries_of_a_term_that_the_replica_has_led_are_traffic(writer):
+    finish(count := opened(writer, A), writer)
+    for leads in (False, True):
+        writer.write(writer.request(IN_A, 3))
+        term = writer.storage.entries_at(P, [writer.last])[0].term
+        count.led_term = term if leads else term + 1  # elected after it has received the entry
+        finish(count, writer)
+        assert count.tallies["a"].take_appended()[0] == 3 * leads
 
 
 def test_a_full_disk_does_not_keep_scavenging_waiting(writer):
