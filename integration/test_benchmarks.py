@@ -187,6 +187,14 @@ def test_requests_at_their_limits_are_accepted_and_measured(scratch):
 
 
 @pytest.mark.slow
+def test_timers_are_measured_beside_a_cluster_without_them(scratch):
+    options = ("--timers", "200", "--per-stream", "2", "--failovers", "1")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "timers", *options)
+    assert len(re.findall(r"(?:appends|failovers?)(?:\W+[1-9]\d*){2}", table)) == 3
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.slow
 def test_the_relay_of_an_outbox_is_measured(scratch):
     options = ("--rows", "20", "--seconds", "0.1", "--writers", "2")
     table = run(sys.executable, ROOT / "scripts/bench.py", "outbox", *options)

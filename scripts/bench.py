@@ -20,6 +20,7 @@ NAMES = (
     "console",
     "joining",
     "retention",
+    "timers",
     "conditions",
     "outbox",
     "database",
