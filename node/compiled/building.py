@@ -7,6 +7,7 @@ This module calls the compiler itself, because setuptools compiles a library's f
 """
 
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -44,6 +45,9 @@ warn_unreachable = True
 enable_error_code = redundant-expr
 """
 _C_OPTIONS = ("-w", "-DNDEBUG", "-fwrapv", "-fno-strict-aliasing", "-fvisibility=hidden", "-fno-plt")
+_TOP_LEVEL = re.compile(rb"^(?=char CPyDef_\w+___top_level__\(void\) \{)", re.MULTILINE)
+"""The start of the C function that executes a module's statements. It is the module's longest, so that
+optimizing it can take a third of GCC's time, and it runs only once."""
 
 
 def missing_tool() -> str:
@@ -139,6 +143,8 @@ def _translated(copy: Path) -> list[Any]:
         opt_level="2",
         debug_level="0",
     )
+    for source in {Path(source) for extension in extensions for source in extension.sources}:
+        source.write_bytes(_TOP_LEVEL.sub(b'__attribute__((optimize("O0"))) ', source.read_bytes()))
     return extensions
 
 
@@ -178,7 +184,7 @@ def run() -> int:
     if reason := obstacle():
         print(f"Nodes will run as pure Python, which is slower: {reason}.", file=sys.stderr)
         return NO_TOOLS if missing_tool() else FAILED
-    print("Compiling (a minute or two, needed once) ...", file=sys.stderr)
+    print("Compiling (several minutes of CPU time, on all cores; needed once) ...", file=sys.stderr)
     try:
         build()
     except (OSError, ValueError, subprocess.CalledProcessError, SystemExit) as error:
