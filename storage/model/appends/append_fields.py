@@ -7,13 +7,15 @@ part, and nothing else that matters here. One comparison tells that, and the tab
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
-from operator import itemgetter
+from itertools import compress
+from operator import itemgetter, ne
 from typing import Any, NamedTuple
 
 from allsource.storage.model.appends.append import AppendPart, AppendRequest, size_of
 from allsource.storage.model.command_keys import CommandKeys
 from allsource.storage.model.deletion.deleted_parts import Remembered
 from allsource.storage.model.labels import Condition
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.timers import KEY_BYTES, CancelTimer, Cause, FiredTimers, SetTimer
@@ -65,9 +67,12 @@ class Field(NamedTuple):
 
 
 def _of_parts(parts: Sequence[AppendPart]) -> Cost:
-    chunks = [chunk for part in parts for chunk in part.chunks]
-    size, events = sum([len(chunk.data) for chunk in chunks]), sum([chunk.count for chunk in chunks])
-    return Cost(size, ITEM_BYTES * len(parts), events)
+    size = events = 0
+    for part in parts:
+        for chunk in part.chunks:
+            size += len(chunk.data)
+            events += chunk.count
+    return new_tuple(Cost, (size, ITEM_BYTES * len(parts), events))
 
 
 def _of_marks_or_checks(items: Sequence[tuple[Any, ...]]) -> Cost:
@@ -77,7 +82,7 @@ def _of_marks_or_checks(items: Sequence[tuple[Any, ...]]) -> Cost:
 
 
 def _of_names(lists: Sequence[Sequence[str]]) -> Cost:
-    return Cost(label_bytes(lists), NAME_BYTES * sum(map(len, lists)))
+    return new_tuple(Cost, (label_bytes(lists), NAME_BYTES * sum(map(len, lists)), 0))
 
 
 def _of_condition(condition: Condition) -> Cost:
@@ -194,17 +199,20 @@ def options_in(request: AppendRequest) -> list[Field]:
 
 
 def _used(request: AppendRequest) -> Iterator[tuple[Field, object]]:
-    for field, value, default in zip(FIELDS.values(), request, _DEFAULTS, strict=True):
-        if value != default:
-            yield field, value
+    differs = map(ne, request, _DEFAULTS, strict=True)
+    return compress(zip(FIELDS.values(), request, strict=True), differs)
 
 
 def cost_of(request: AppendRequest) -> Cost:
     """The cost of all fields together."""
     if options_of(request) == NO_OPTIONS:
         return _of_parts(request.parts)
-    costs = [field.cost(value) for field, value in _used(request) if field.cost is not None]
-    return Cost(*map(sum, zip(*costs, strict=True)))
+    size = overhead = events = 0
+    for field, value in _used(request):
+        if field.cost is not None:
+            cost = field.cost(value)
+            size, overhead, events = size + cost.size, overhead + cost.overhead, events + cost.events
+    return new_tuple(Cost, (size, overhead, events))
 
 
 def wire_bytes(request: AppendRequest) -> int:
