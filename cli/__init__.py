@@ -16,7 +16,7 @@ Shared code:
 - `standalone` queries a store without nodes, which is a `database` or a `directory`; `database_rules` says
   which commands work on one; `server_quotas` refuses the quotas that `serve` cannot enforce
 - `control` runs nodes as local processes
-- `output` and `numbers` format output; `atomic_file` writes files, and `file_locks` locks them
+- `output` and `numbers` format output; `file_locks` locks files
 - `output_disk` keeps a backup or an export from filling a node's disk
 - `event_text` parses and formats events
 - `readable` narrows a read of all streams to a user's grants; `by_namespace` selects a namespace's streams

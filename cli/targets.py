@@ -206,34 +206,48 @@ def name_store_of(client: Client) -> None:
     name_store(own)
 
 
+def connection_options(
+    node_help: str, secret_help: str
+) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """`--node` and the credentials, which a command receives as `nodes`, `secret_file` and `tls_files`."""
+
+    def add_to(command: Callable[..., Any]) -> Callable[..., Any]:
+        @click.option("--node", "nodes", multiple=True, metavar="HOST:PORT", help=node_help)
+        @click.option("--secret-file", type=EXISTING_FILE, help=secret_help)
+        @click.option(
+            "--ca",
+            type=EXISTING_FILE,
+            help="CA certificates for verifying the nodes; enables TLS with --node.",
+        )
+        @click.option(
+            "--cert",
+            type=EXISTING_FILE,
+            help="Client certificate to use instead of a token; needs --ca and --key.",
+        )
+        @click.option("--key", type=EXISTING_FILE, help="The private key of --cert.")
+        @wraps(command)
+        def with_connection(
+            *, nodes: tuple[str, ...], ca: Path | None, cert: Path | None, key: Path | None, **options: Any
+        ) -> Any:
+            nodes = tuple([node for given in nodes for node in _nodes_in(given) or (given,)])
+            return command(nodes=nodes, tls_files=TlsFiles(ca, cert, key), **options)
+
+        return with_connection
+
+    return add_to
+
+
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the connection options to a command, which receives them as one `target`."""
 
     @click.option("--config", type=EXISTING_FILE, help=CONFIG_HELP)
-    @click.option(
-        "--node",
-        "nodes",
-        multiple=True,
-        metavar="HOST:PORT",
-        help="A node's peer port, or several with commas. Or a database, postgresql://USER@HOST/DATABASE,"
+    @connection_options(
+        "A node's peer port, or several with commas. Or a database, postgresql://USER@HOST/DATABASE,"
         " with its password in $PGPASSWORD or ~/.pgpass. Or a directory, rocksdb:///PATH, which no other"
         f" process may have open. Without --config, by default ${NODE_VARIABLE}.",
-    )
-    @click.option(
-        "--secret-file",
-        type=EXISTING_FILE,
-        help=f"File with an access token or the client secret. By default ${SECRET_VARIABLE}, then the"
+        f"File with an access token or the client secret. By default ${SECRET_VARIABLE}, then the"
         " secret in --config.",
     )
-    @click.option(
-        "--ca", type=EXISTING_FILE, help="CA certificates for verifying the nodes; enables TLS with --node."
-    )
-    @click.option(
-        "--cert",
-        type=EXISTING_FILE,
-        help="Client certificate to use instead of a token; needs --ca and --key.",
-    )
-    @click.option("--key", type=EXISTING_FILE, help="The private key of --cert.")
     @click.option(
         "--timeout",
         type=DurationOption(0.05, 600, needs_unit=False),
@@ -248,16 +262,13 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         config: Path | None,
         nodes: tuple[str, ...],
         secret_file: Path | None,
-        ca: Path | None,
-        cert: Path | None,
-        key: Path | None,
+        tls_files: TlsFiles,
         timeout: float,
         **options: Any,
     ) -> Any:
-        nodes = tuple([node for given in nodes for node in _nodes_in(given) or (given,)])
         if config is None and not nodes:
-            config, nodes = _default_store(has_credentials=any((secret_file, ca, cert, key)))
-        target = find_target(config, nodes, secret_file, timeout, TlsFiles(ca, cert, key))
+            config, nodes = _default_store(has_credentials=any((secret_file, *tls_files)))
+        target = find_target(config, nodes, secret_file, timeout, tls_files)
         if "log_format" not in options:  # a command with a log names the store there
             name_store(target)
         if target.database and not _may_create_store():

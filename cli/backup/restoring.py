@@ -87,7 +87,10 @@ class BackupRestore(Restore):
 
         # 3. Account for the later deletions, also those in newer backups, and for scavenged timer records.
         keeps_erasures, undelete = not undelete, undelete or before_deletion is not None
-        changes = LaterChanges(self._logs, [manifest, *self._newer_manifests(ids)], warn, undelete=undelete)
+        manifests = [manifest, *self._newer_manifests(ids)]
+        self.users = [each.users for each in manifests if each.users]
+        """The users in this backup and in the newer ones."""
+        changes = LaterChanges(self._logs, manifests, warn, undelete=undelete)
         deletions = changes.find_deletions()
         self._timers: dict[int, list[NewAppend]] = {}
         if choice.until_us is not None:

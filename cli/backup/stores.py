@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from allsource.cli.atomic_file import NewFile, put
+from allsource.storage.files.atomic import NewFile, put
 from allsource.storage.files.durable import DIRECTORY_MODE, FILE_MODE, fsync_directory
 from allsource.storage.files.ownership import inherit_owner
 from allsource.storage.model.errors import InvalidRequest

@@ -28,6 +28,7 @@ from allsource.cli.control.status import ClusterStatus
 from allsource.cli.output import note
 from allsource.cli.output_disk import OutputDisk
 from allsource.cli.targets import Target
+from allsource.cli.users.cluster import ask_nodes, stored_in
 from allsource.storage.files.disk_full import means_full
 from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable
 
@@ -181,6 +182,7 @@ async def _connect(
     admin = await stack.enter_async_context(AdminClient(target.web, timeout, status))
     nodes = Nodes(admin, target, status)
     await nodes.check_access()
+    stored = stored_in(await ask_nodes(admin, [node.http_address for node in status.nodes]))
     logs: list[list[Segment]] = [[] for _ in status.partitions]
     return nodes, Manifest(
         id="",
@@ -190,6 +192,7 @@ async def _connect(
         chain="",
         taken="",
         logs=logs,
+        users=stored.record if stored and stored.record.revision else None,
     )
 
 

@@ -14,10 +14,10 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.certs.issue import Authority
 from allsource.cli.output import display_path
 from allsource.cluster.sockets.tls import NotPem, read_pem
+from allsource.storage.files.atomic import NewFile, put
 from allsource.storage.files.durable import DIRECTORY_MODE, FILE_MODE
 
 PUBLIC_MODE = 0o644

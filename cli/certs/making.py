@@ -21,7 +21,6 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.certs.files import (
     PUBLIC_MODE,
     BadFile,
@@ -46,6 +45,7 @@ from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.sockets.tls import checked_pem
 from allsource.config.schema import NodeSettings
 from allsource.config.values import is_unspecified
+from allsource.storage.files.atomic import NewFile, put
 
 AUTHORITY_DAYS = 3650
 _CLOCKS_DIFFER = timedelta(hours=1)

@@ -16,7 +16,6 @@ from typing import Any
 import click
 
 from allsource import __version__
-from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE
 from allsource.cli.control.adopted import AdoptedNode
 from allsource.cli.control.cluster import ClusterFault, ClusterProcess, local_settings
@@ -49,6 +48,7 @@ from allsource.config.durability import losses_survived
 from allsource.config.load import load_settings
 from allsource.config.machines import process_count, reserved_nodes, with_nodes
 from allsource.config.schema import NODES_MAX, Settings
+from allsource.storage.files.atomic import NewFile, put
 from allsource.storage.files.durable import FILE_MODE
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.printable import pluralize

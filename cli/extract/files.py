@@ -22,7 +22,6 @@ from typing import BinaryIO, Literal
 import msgspec
 from msgspec.structs import replace
 
-from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.event_text.event_fields import in_utf8
 from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.export_format.lines import (
@@ -37,6 +36,7 @@ from allsource.cli.transfer.importer.following_groups import Original
 from allsource.cli.transfer.stream_state.timers import timer_in
 from allsource.client import Event, InvalidRequest, PendingTimer, StoredBatch
 from allsource.node.http import rawjson
+from allsource.storage.files.atomic import NewFile, put
 from allsource.storage.files.durable import FILE_MODE, fsync, fsync_directory
 from allsource.storage.model.stream_names.namespaces import Namespace
 from allsource.storage.model.times import rfc3339

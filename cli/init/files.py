@@ -10,13 +10,13 @@ from pathlib import Path
 
 import click
 
-from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.config_file import LOCAL_CONFIG, config_without_node, find_config
 from allsource.cli.init.plan import USERS_FILE, Plan, config_text, local_plan
 from allsource.cli.output import note
 from allsource.cli.preflight import require_platform
 from allsource.config.backends import BACKENDS
 from allsource.config.load import load_settings
+from allsource.storage.files.atomic import NewFile, put
 from allsource.storage.files.durable import FILE_MODE
 from allsource.storage.model.printable import pluralize
 

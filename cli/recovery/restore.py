@@ -1,7 +1,8 @@
 """`allsource restore`: creates a new cluster or directory from a backup, or from checkpoints."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
@@ -29,11 +30,15 @@ from allsource.config.document import ConfigFault
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings
 from allsource.config.values import file_of, is_loopback
-from allsource.node.admission.file import read_users
+from allsource.node.admission.file import read_users, read_users_file
+from allsource.node.users.facts import UsersText
+from allsource.node.users.local import USERS_KEY, LocalUsers
+from allsource.node.users.record import UsersRecord
 from allsource.storage.files.format import Format
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.printable import pluralize, ranges
 from allsource.storage.model.recovery.forced import GENERATION_OFFSET
+from allsource.storage.model.times import rfc3339
 from allsource.storage.platform import require_rocksdb
 
 if TYPE_CHECKING:
@@ -171,6 +176,7 @@ def restore(
         for warning in source.warnings:
             note(f"warning: {warning}")
         done = _write(source, settings, nodes)
+    _note_users(source.users, settings, nodes)
     obstacles = list(_missing_prerequisites(settings, file, [node.id for node in nodes]))
     report = RestoreReport(source, {node.id: node.data_dir for node in nodes}, done, obstacles)
     if as_json:
@@ -237,7 +243,16 @@ def _open_checkpoints(paths: Sequence[Path | str], options: _PointOptions, undo:
                 f"{erased}, and the restore would make them readable again. Pass --undelete to accept that"
             )
         warnings.append(f"{erased}. They are readable again; repeat the erasures that still apply")
-    return OpenSource(restoring, highest_generation(restoring.logs()), restoring.ignored, warnings=warnings)
+    users = _newest(
+        local.record for local in map(LocalUsers.decode, restoring.metadata(USERS_KEY)) if local
+    )
+    return OpenSource(
+        restoring, highest_generation(restoring.logs()), restoring.ignored, warnings=warnings, users=users
+    )
+
+
+def _newest(records: Iterable[UsersRecord]) -> UsersRecord | None:
+    return max((each for each in records if each.revision), key=lambda each: each.revision, default=None)
 
 
 def _open_backup(archive: Archive, options: _PointOptions) -> OpenSource:
@@ -260,6 +275,7 @@ def _open_backup(archive: Archive, options: _PointOptions) -> OpenSource:
         warnings=restoring.warnings,
         missing=restoring.missing,
         found=restoring.found,
+        users=_newest(restoring.users),
     )
 
 
@@ -273,6 +289,8 @@ def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]
     # cluster's first map of members and replicas.
     founding, offset = founding_map(settings), offset_above(source.highest_generation)
     voters, meta = restored(founding, offset).replicas, {GENERATION_OFFSET: b"%d" % offset}
+    if source.users is not None and settings.auth.users_file:
+        meta[USERS_KEY] = LocalUsers.restored(source.users).encode()
     line = ProgressLine("restored", "positions")
     try:
         return sorted(
@@ -306,6 +324,22 @@ def _archive_in(sources: Sequence[Path | str]) -> Archive | None:
                 raise click.UsageError(f"{source} holds backups of a whole cluster; pass it alone")
             return Archive(str(source))
     return None
+
+
+def _note_users(record: UsersRecord | None, settings: Settings, nodes: Sequence[NodeSettings]) -> None:
+    """Name the users that the nodes will start with (rule 63)."""
+    if record is None or not settings.auth.users_file:
+        return
+    local, now_us = LocalUsers.restored(record), time.time_ns() // 1000
+    for node in nodes:
+        with suppress(ConfigFault):  # `_missing_prerequisites` reports it
+            file = UsersText(*read_users_file(file_of(settings.auth.users_file, node.id)))
+            local, _ = LocalUsers.restored(record).knowing(local.record).taking(file, now_us)
+    names = ", ".join(user.name for user in local.record.content.users) or "none"
+    note(
+        f"users: {names}. They are those of {rfc3339(record.revision)}, with the later changes in the users"
+        " file. If one was removed since, remove it from that file before the start."
+    )
 
 
 def _missing_prerequisites(settings: Settings, file: Path, node_ids: Sequence[str]) -> Iterator[str]:

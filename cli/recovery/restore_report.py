@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from allsource.cli.output import note, say, to_type
+from allsource.node.users.record import UsersRecord
 from allsource.storage.model.printable import pluralize, printable, ranges
 from allsource.storage.model.recovery.restore_deletions import Missing
 from allsource.storage.model.recovery.restore_point import RestorePoint
@@ -31,6 +32,8 @@ class OpenSource(NamedTuple):
     """For each stream, the versions from before the restore point that are not restored."""
     found: FoundDeletion | None = None
     """The deletion that `--before-deletion` has found."""
+    users: UsersRecord | None = None
+    """The newest users that the checkpoints or the backups have."""
 
 
 class RestoreReport:

@@ -87,7 +87,8 @@ class ServerStatus:
         if view["policies_version"] != self._policies_version:
             self._policies_version, self._holds = view["policies_version"], None
             self._have_policies_changed.set()
-        sources = self._ports.certificates, self._ports.reloads, self._ports.connection_limits
+        ports = self._ports
+        sources = ports.certificates, ports.reloads, ports.tokens, ports.connection_limits
         view |= {
             "version": VERSION,
             "read_only": self._service.read_only,

@@ -1,9 +1,9 @@
-"""`allsource users` and `allsource namespaces`: edit the users file and create access tokens.
+"""`allsource users` and `allsource namespaces`: change the users and create access tokens.
 
 - `command` defines the subcommands of `users`, and `namespaces` those of `namespaces`.
 - `usage` is `namespaces list`. `contents` finds and erases what the nodes store under a prefix.
 - `edit` changes the file's text, and `grants` converts options to grants (both pure).
-- `files` locates, reads and replaces the file.
+- `place` decides whether a change goes to the `cluster`, or only to the `files`.
 
 The meaning of a grant and its enforcement belong to `node.admission`.
 

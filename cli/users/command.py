@@ -5,6 +5,7 @@ go to standard error.
 """
 
 import secrets
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,17 +15,21 @@ import click
 from allsource.cli.config_file import FileFirstCommand, config_argument
 from allsource.cli.options import json_option
 from allsource.cli.output import display_path, echo, echo_json, echo_table, note, say, to_type
-from allsource.cli.users.edit import UsersDocument, grant_in_file, limits_in_file
-from allsource.cli.users.files import UsersFiles, check_allowed, users_files_of
+from allsource.cli.users.edit import UsersDocument
+from allsource.cli.users.files import check_allowed, users_files_of
 from allsource.cli.users.grants import OPTIONS, LimitValue, Selection, in_words
+from allsource.cli.users.place import UsersPlace, place_options
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.protocol.user_proof import SECRET_BYTES, TOKENS_MAX, AccessToken
 from allsource.config.document import ConfigFault, Fault
 from allsource.config.file_permissions import exposure
-from allsource.config.server import is_server_file
+from allsource.config.values import Period
 from allsource.node.admission.grants import NAMES_OF, ROLES
 from allsource.node.admission.users import LIMIT_KINDS, NO_LIMITS, User
+from allsource.node.admission.writing import grant_in_file, limits_in_file, written_expiry
+from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
+_LIFETIME = Period(2000, 36_500 * 86_400_000)
 _PATTERN = "A name, or a prefix followed by '*'; repeatable."
 _LIMITS = {
     "connections": "Connections to each node.",
@@ -39,9 +44,36 @@ _LIMITS = {
 def users() -> None:
     """Manage users, their access tokens and grants.
 
-    Users are stored in the file that `auth.users_file` of FILE names. Running nodes reload that file within
-    a second or two. If they run on other machines, copy the file there.
+    A change goes through any running node to the whole cluster, and into the file that `auth.users_file` of
+    FILE names. Before the nodes' first start, only that file changes.
     """
+
+
+def _end_of_token(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
+    if text is None:
+        return None
+    try:
+        end_us = (_now_us() + 1000 * _LIFETIME.parse(text)) // 1_000_000 * 1_000_000
+    except ValueError:
+        try:
+            end_us = as_microseconds(read_time(text))
+        except ValueError:
+            raise click.BadParameter(f"{text!r} is neither {_LIFETIME.allowed}, nor {TIME_FORMS}") from None
+    if end_us <= _now_us():
+        raise click.BadParameter(f"{text} is in the past")
+    return end_us
+
+
+def _now_us() -> int:
+    return time.time_ns() // 1000
+
+
+_expires_option = click.option(
+    "--expires",
+    callback=_end_of_token,
+    metavar="WHEN",
+    help="End the token after a time such as 90d, or on a date.",
+)
 
 
 def _grant_options[Command: Callable[..., Any]](command: Command) -> Command:
@@ -57,60 +89,55 @@ def _grant_options[Command: Callable[..., Any]](command: Command) -> Command:
     return click.option("--role", "roles", type=roles, multiple=True, help="A role; repeatable.")(command)
 
 
-def _selection(place: UsersFiles, document: UsersDocument, options: dict[str, Any]) -> Selection:
+def _selection(place: UsersPlace, document: UsersDocument, options: dict[str, Any]) -> Selection:
     namespaces = tuple(place.namespace(document, name) for name in dict.fromkeys(options["namespaces"]))
     return Selection(options["roles"], {kind: options[kind] for kind in OPTIONS}, namespaces)
 
 
 @users.command(cls=FileFirstCommand)
-@config_argument
+@place_options
 @click.argument("name")
 @_grant_options
 @click.option("--certificate", is_flag=True, help="Authenticate by client certificate; create no token.")
-def add(file: Path, name: str, certificate: bool, **options: Any) -> int:
+@_expires_option
+def add(place: UsersPlace, name: str, certificate: bool, expires: int | None, **options: Any) -> int:
     """Add a user and print its access token.
 
     The token is shown only once; the nodes store only its digest. With --namespace, the default roles are
     read, append, consume and delete. Without --namespace, --stream, --tag or --group, the roles apply to
     everything.
     """
+    if certificate and expires:
+        raise click.UsageError("--expires is for a token; a certificate has its own end")
     token = None if certificate else _new_token(name)
-    place = users_files_of(file)
 
     def added(document: UsersDocument) -> UsersDocument:
         grants = _selection(place, document, options).grants()
-        user = User(name, (token.digest,) if token else (), certificate, grants)
+        user = User(name, (), certificate, grants).with_tokens({token.digest: expires} if token else {})
         check_allowed(user.namespaces(), user)
-        if any(other.name == name for other in document.users):
-            raise click.UsageError(
-                f"{display_path(place.paths[0])} already has a user {name}. Run `allsource users rotate`"
-                " for a new token, or `allsource users grant` for more roles"
-            )
-        if certificate:
-            place.check_not_revoked(document, name)
+        place.check_new(document, user)
         return document.with_user(user)
 
     _note_grants(place.named(place.change(added), name))
-    if token is None and is_server_file(file):
-        uri = CertificateSubject(place.name, "user", name).uri
+    if token is None and place.files and place.files.settings is None:
+        uri = CertificateSubject(place.files.name, "user", name).uri
         note(f"Let a CA in `tls.ca` issue a client certificate with the subject alternative name URI:{uri}")
     elif token is None:
-        note(f"To create the certificate: {to_type('certs', 'client', file, name)}")
+        note(f"To create the certificate: {to_type('certs', 'client', *place.arguments, name)}")
     _print_token(token, place)
     return 0
 
 
 @users.command(cls=FileFirstCommand)
-@config_argument
+@place_options
 @click.argument("name")
 @_grant_options
-def grant(file: Path, name: str, **options: Any) -> int:
+def grant(place: UsersPlace, name: str, **options: Any) -> int:
     """Give a user more roles.
 
     The options mean the same as for `add`. If the user is restricted, or there are namespaces, say where
     the roles apply; the pattern '*' matches all names.
     """
-    place = _existing(file)
 
     def granted(document: UsersDocument) -> UsersDocument:
         user = place.named(document, name)
@@ -132,10 +159,10 @@ def grant(file: Path, name: str, **options: Any) -> int:
 
 
 @users.command(cls=FileFirstCommand)
-@config_argument
+@place_options
 @click.argument("name")
 @_grant_options
-def revoke(file: Path, name: str, **options: Any) -> int:
+def revoke(place: UsersPlace, name: str, **options: Any) -> int:
     """Take roles from a user.
 
     Without --role, it takes all roles on the given names. Without names, it takes the roles everywhere.
@@ -143,7 +170,6 @@ def revoke(file: Path, name: str, **options: Any) -> int:
     """
     if not any(options.values()):
         raise click.UsageError("say what to revoke, with --role, --namespace, --stream, --tag or --group")
-    place = _existing(file)
 
     def revoked(document: UsersDocument) -> UsersDocument:
         user, selection = place.named(document, name), _selection(place, document, options)
@@ -164,14 +190,13 @@ def _limit_options[Command: Callable[..., Any]](command: Command) -> Command:
 
 
 @users.command(cls=FileFirstCommand)
-@config_argument
+@place_options
 @click.argument("name")
 @_limit_options
-def limit(file: Path, name: str, **limits: int | None) -> int:
+def limit(place: UsersPlace, name: str, **limits: int | None) -> int:
     """Set a user's limits. The value `none` removes a limit."""
     if not (given := {key: value for key, value in limits.items() if value is not None}):
         raise click.UsageError("say which limit to set; see --help")
-    place = _existing(file)
 
     def limited(document: UsersDocument) -> UsersDocument:
         for key, value in given.items():
@@ -183,16 +208,18 @@ def limit(file: Path, name: str, **limits: int | None) -> int:
 
 
 @users.command(cls=FileFirstCommand)
-@config_argument
+@place_options
 @click.argument("name")
 @click.option("--drop-old", is_flag=True, help="Revoke the older of two tokens instead of creating one.")
-def rotate(file: Path, name: str, drop_old: bool) -> int:
+@_expires_option
+def rotate(place: UsersPlace, name: str, drop_old: bool, expires: int | None) -> int:
     """Create a second access token for a user.
 
     Both tokens work until you revoke the older one with --drop-old, which also closes the connections that
     use it.
     """
-    place = users_files_of(file)
+    if drop_old and expires:
+        raise click.UsageError("--expires is for a new token; leave out --drop-old")
     token = None if drop_old else _new_token(name)
 
     def rotated(document: UsersDocument) -> UsersDocument:
@@ -202,12 +229,14 @@ def rotate(file: Path, name: str, drop_old: bool) -> int:
                 raise click.UsageError(
                     f"{name} has no older token to revoke; omit --drop-old to create a new one"
                 )
-            return document.with_tokens(user, user.tokens[1:])
-        if len(user.tokens) >= TOKENS_MAX:
+            return document.with_tokens(user, dict(list(user.token_ends.items())[1:]))
+        kept = {digest: end for digest, end in user.token_ends.items() if not end or end > _now_us()}
+        if len(kept) >= TOKENS_MAX:
             raise click.UsageError(
                 f"{name} already has {TOKENS_MAX} tokens; first revoke the older one with --drop-old"
             )
-        return document.with_tokens(user, (*user.tokens, token.digest))
+        kept = user.token_ends if len(user.tokens) < TOKENS_MAX else kept
+        return document.with_tokens(user, kept | {token.digest: expires})
 
     place.change(rotated)
     if token is None:
@@ -217,11 +246,10 @@ def rotate(file: Path, name: str, drop_old: bool) -> int:
 
 
 @users.command(cls=FileFirstCommand)
-@config_argument
+@place_options
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
-def remove(file: Path, names: tuple[str, ...]) -> int:
+def remove(place: UsersPlace, names: tuple[str, ...]) -> int:
     """Remove users, close their connections, and revoke their credentials for good."""
-    place = users_files_of(file)
 
     def removed(document: UsersDocument) -> UsersDocument:
         for name in names:
@@ -234,11 +262,11 @@ def remove(file: Path, names: tuple[str, ...]) -> int:
 
 
 @users.command("list")
-@config_argument
+@place_options
 @json_option()
-def list_(file: Path, as_json: bool) -> int:
+def list_(place: UsersPlace, as_json: bool) -> int:
     """List the users with their grants and limits."""
-    listed = _existing(file).read().users
+    listed = place.read(must_exist=True).users
     if as_json:
         echo_json([_as_json(user) for user in listed])
         return 0
@@ -250,6 +278,12 @@ def list_(file: Path, as_json: bool) -> int:
     if any(user.limits != NO_LIMITS for user in listed):
         columns.append("limits")
         rows = [[*row, _limits_in_words(user)] for row, user in zip(rows, listed, strict=True)]
+    if any(user.expiries for user in listed):
+        columns.append("tokens expire")
+        rows = [
+            [*row, ", ".join(each or "never" for each in _ends(user))]
+            for row, user in zip(rows, listed, strict=True)
+        ]
     echo_table("", columns, rows)
     return 0
 
@@ -263,14 +297,14 @@ def check(file: Path, as_json: bool) -> int:
     The exit status is 1 if nodes would reject the file. Warns if other system users can read the file, and
     about users without credentials.
     """
-    place = _existing(file)
-    where = display_path(place.there[0])
+    place = users_files_of(file)
     faults: list[Fault] = []
     known: tuple[User, ...] = ()
     try:
-        known = place.read().users
+        known = place.read_existing().users
     except ConfigFault as fault:
         faults = fault.faults
+    where = display_path(place.there[0])
     warnings = [warning for path in place.there if (warning := exposure(path, "users and grants"))]
     warnings += [
         f"{user.name} has no token and no certificate, and cannot authenticate"
@@ -302,7 +336,7 @@ def _limits_in_words(user: User) -> str:
     return ", ".join(f"{name} {value}" for name, value in limits_in_file(user.limits).items()) or "none"
 
 
-def _print_token(token: AccessToken | None, place: UsersFiles) -> None:
+def _print_token(token: AccessToken | None, place: UsersPlace) -> None:
     """Print the remaining setup steps and the new token, if any."""
     place.note_remaining_steps()
     if token is not None:
@@ -310,21 +344,15 @@ def _print_token(token: AccessToken | None, place: UsersFiles) -> None:
         echo(token.text)
 
 
-def _existing(file: Path) -> UsersFiles:
-    """The users files. Raises `UsageError` if none exists."""
-    place = users_files_of(file)
-    if not place.there:
-        raise click.UsageError(
-            f"{display_path(place.paths[0])} does not exist, so {file} has no users yet; create it with"
-            " `allsource users add`"
-        )
-    return place
+def _ends(user: User) -> list[str | None]:
+    return [written_expiry(end) if end else None for end in user.token_ends.values()]
 
 
 def _as_json(user: User) -> dict[str, Any]:
     return {
         "user": user.name,
         "tokens": len(user.tokens),
+        **({"expires": _ends(user)} if user.expiries else {}),
         "certificate": user.certificate,
         "grants": [grant_in_file(grant) for grant in user.grants],
         "limits": {name: value for name, value in user.limits._asdict().items() if value is not None},

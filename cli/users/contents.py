@@ -2,7 +2,6 @@
 `namespaces remove` names it or erases it."""
 
 import asyncio
-from pathlib import Path
 from typing import NamedTuple
 
 import click
@@ -15,11 +14,10 @@ from allsource.cli.loop import run_loop
 from allsource.cli.options import confirm
 from allsource.cli.output import note
 from allsource.cli.targets import connect, find_target, name_store
+from allsource.cli.users.place import UsersPlace
 from allsource.client import AllsourceError, Client
 from allsource.client.group_names import group_names
 from allsource.cluster.protocol.requests import ReadReceipt
-from allsource.config.load import load_unfinished
-from allsource.config.server import is_server_file
 from allsource.storage.model.printable import printable
 from allsource.storage.model.stream_names.namespaces import Namespace
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
@@ -62,14 +60,17 @@ async def _is_listening(host: str, port: int) -> bool:
     return True
 
 
-def _read(file: Path, namespace: Namespace) -> Contents | None:
-    """None if no node of the config file is running. It reads with the file's client secret, because an
-    operator's token may lack the role `read`."""
-    if is_server_file(file):
-        return None
-    settings = load_unfinished(file)
+def _read(place: UsersPlace, namespace: Namespace) -> Contents | None:
+    """None if no node is running, or none is to be asked. It prefers the config file's client secret,
+    because an operator's token may lack the role `read`."""
+    settings = None if place.files is None or place.is_file_only else place.files.settings
 
     async def read() -> Contents | None:
+        if settings is None:
+            if place.target is None:
+                return None
+            async with place.target.connect() as client:
+                return await _contents(client, namespace)
         # A client would keep trying a stopped cluster until its timeout.
         if not any(await asyncio.gather(*[_is_listening(node.host, node.port) for node in settings.nodes])):
             return None
@@ -79,12 +80,12 @@ def _read(file: Path, namespace: Namespace) -> Contents | None:
     return run_loop(read())
 
 
-def check_unused(file: Path, namespace: Namespace) -> None:
+def check_unused(place: UsersPlace, namespace: Namespace) -> None:
     """Raise `ClickException` if a running cluster may store something under these prefixes."""
     prefixes = " or ".join(namespace.prefixes)
     adopt = f"To give them to the namespace {namespace.name}, pass --adopt"
     try:
-        contents = _read(file, namespace)
+        contents = _read(place, namespace)
     except AllsourceError as error:
         raise click.ClickException(
             f"nothing was changed, because it is unknown whether names begin with {prefixes}:"
@@ -100,10 +101,10 @@ def check_unused(file: Path, namespace: Namespace) -> None:
         )
 
 
-def note_what_stays(file: Path, namespace: Namespace) -> None:
+def note_what_stays(place: UsersPlace, namespace: Namespace) -> None:
     """Say what is stored under prefixes that a namespace gives up."""
     try:
-        contents, reason = _read(file, namespace), "no node is running"
+        contents, reason = _read(place, namespace), "no node is running"
     except AllsourceError as error:
         contents, reason = None, error.message
     if contents is None:
@@ -112,10 +113,11 @@ def note_what_stays(file: Path, namespace: Namespace) -> None:
         note(f"These stay, in no namespace:{contents}")
 
 
-def erase_contents(file: Path, name: str, *, dry_run: bool, yes: bool) -> None:
+def erase_contents(place: UsersPlace, name: str, *, dry_run: bool, yes: bool) -> None:
     """Show what a namespace has, ask, erase and delete it, and give the receipt. Raises `ClickException`
     unless nothing is left. It can be repeated."""
-    name_store(target := find_target(file, (), None, _TIMEOUT_S))
+    file = place.files.cluster if place.files else None
+    name_store(target := place.target or find_target(file, (), None, _TIMEOUT_S))
     namespace = namespace_of(target, name)
 
     async def read() -> Contents:

@@ -4,10 +4,9 @@ PyYAML supplies the positions. Each entry must start with a dash. A list in brac
 correctly; `files` detects that before it writes.
 """
 
-import math
 import re
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -15,8 +14,16 @@ import yaml
 
 from allsource.config.values import written_size
 from allsource.config.yaml_loader import Loader
-from allsource.node.admission.grants import ROLES, Grant
-from allsource.node.admission.users import LIMIT_KINDS, REVOKED, User, UserLimits, revoked_in
+from allsource.node.admission.grants import Grant
+from allsource.node.admission.users import REVOKED, User, revoked_in
+from allsource.node.admission.writing import (
+    grant_in_file,
+    in_yaml,
+    limits_in_file,
+    namespace_in_file,
+    tokens_in_file,
+    user_in_file,
+)
 from allsource.storage.model.stream_names.namespaces import Namespace
 
 
@@ -29,13 +36,11 @@ class UsersDocument(NamedTuple):
 
     def with_user(self, user: User) -> UsersDocument:
         """Add a user at the end."""
-        return self._replace(text=self._text_with(_entry_of(user)), users=(*self.users, user))
+        return self._replace(text=self._text_with(user_in_file(user)), users=(*self.users, user))
 
     def with_namespace(self, namespace: Namespace) -> UsersDocument:
         """Add a namespace at the end."""
-        entry: dict[str, Any] = {"namespace": namespace.name, "prefixes": list(namespace.prefixes)}
-        if namespace.quota_bytes is not None:
-            entry["bytes"] = written_size(namespace.quota_bytes)
+        entry = namespace_in_file(namespace)
         return self._replace(text=self._text_with(entry), namespaces=(*self.namespaces, namespace))
 
     def without(self, gone: User | Namespace) -> UsersDocument:
@@ -51,11 +56,12 @@ class UsersDocument(NamedTuple):
             tuple(namespace for namespace in self.namespaces if namespace != gone),
         )
 
-    def with_tokens(self, user: User, digests: tuple[str, ...]) -> UsersDocument:
-        """Replace a user's tokens."""
-        entry = _entries(self.text)[self._number_of(user)]
-        text = _with_value(self.text, entry, "tokens", _in_yaml(_listed(digests)))
-        return self._with_changed(text, replace(user, tokens=digests))
+    def with_tokens(self, user: User, tokens: Mapping[str, int | None]) -> UsersDocument:
+        """Replace a user's tokens; see `User.with_tokens`."""
+        entry, changed = _entries(self.text)[self._number_of(user)], user.with_tokens(tokens)
+        return self._with_changed(
+            _with_value(self.text, entry, "tokens", in_yaml(tokens_in_file(changed))), changed
+        )
 
     def with_grants(self, user: User, grants: Sequence[Grant]) -> UsersDocument:
         """Replace a user's grants. Those that stay keep their lines, and new ones follow them."""
@@ -66,13 +72,13 @@ class UsersDocument(NamedTuple):
         if after and isinstance(old, yaml.SequenceNode) and not old.flow_style:
             spans = _spans(text, old)
             margin = " " * (spans[0].start - _start_of_line(text, spans[0].start))
-            lines = f"\n{_in_yaml([grant_in_file(grant) for grant in added])}" if added else ""
+            lines = f"\n{in_yaml([grant_in_file(grant) for grant in added])}" if added else ""
             at = _end_of_line(text, spans[-1].end)
             text = text[:at] + textwrap.indent(lines, margin) + text[at:]
             for span, grant in reversed(list(zip(spans, user.grants, strict=True))):
                 text = text if grant in grants else _with_lines(text, span, "")
         else:
-            text = _with_value(text, entry, "grants", _in_yaml(list(map(grant_in_file, after)), flow=True))
+            text = _with_value(text, entry, "grants", in_yaml(list(map(grant_in_file, after)), flow=True))
         return self._with_changed(text, replace(user, grants=after))
 
     def with_limit(self, user: User, name: str, value: int | None) -> UsersDocument:
@@ -90,7 +96,7 @@ class UsersDocument(NamedTuple):
         """Replace a namespace's prefixes and quota. The grants that name it follow."""
         text, number = self.text, self._number_of(old)
         if new.prefixes != old.prefixes:
-            text = _with_value(text, _entries(text)[number], "prefixes", _in_yaml(list(new.prefixes)))
+            text = _with_value(text, _entries(text)[number], "prefixes", in_yaml(list(new.prefixes)))
         if new.quota_bytes != old.quota_bytes:
             quota = None if new.quota_bytes is None else written_size(new.quota_bytes)
             text = _with_value(text, _entries(text)[number], "bytes", quota)
@@ -109,7 +115,7 @@ class UsersDocument(NamedTuple):
         has_entries = bool(self.users or self.namespaces)
         text = self.text if has_entries else _EMPTY_LIST.sub("", self.text)
         lines = text if text.endswith("\n") or not text else f"{text}\n"
-        added = textwrap.indent(_in_yaml([entry]), " " * _margin(self.text))
+        added = textwrap.indent(in_yaml([entry]), " " * _margin(self.text))
         end = _CLOSING.search(lines) if has_entries else None
         at = end.start() if end else len(lines)
         return f"{lines[:at]}{added}\n{lines[at:]}"
@@ -219,41 +225,3 @@ def _start_of_line(text: str, at: int) -> int:
 def _end_of_line(text: str, at: int) -> int:
     end = text.find("\n", at)
     return len(text) if end < 0 else end
-
-
-def _entry_of(user: User) -> dict[str, Any]:
-    """A user in the file's format."""
-    entry: dict[str, Any] = {"name": user.name}
-    if user.tokens:
-        entry["tokens"] = _listed(user.tokens)
-    if user.certificate:
-        entry["certificate"] = True
-    if user.grants:
-        entry["grants"] = [grant_in_file(grant) for grant in user.grants]
-    return entry
-
-
-def grant_in_file(grant: Grant) -> dict[str, Any]:
-    """A grant in the file's format."""
-    roles = [role for role in ROLES if role in grant.roles]
-    if grant.namespace is not None:
-        return {"roles": roles, "namespace": grant.namespace.name}
-    names = {"streams": grant.streams, "tags": grant.tags, "groups": grant.groups}
-    return {"roles": roles, **{kind: list(some) for kind, some in names.items() if some}}
-
-
-def limits_in_file(limits: UserLimits) -> dict[str, str]:
-    """The limits that are set, in the file's format."""
-    return {name: LIMIT_KINDS[name].show(n) for name, n in limits._asdict().items() if n is not None}
-
-
-def _listed(digests: tuple[str, ...]) -> list[str]:
-    return [f"sha256:{digest}" for digest in digests]
-
-
-def _in_yaml(value: Any, *, flow: bool | None = None) -> str:
-    """Compact YAML without a trailing newline."""
-    text: str = yaml.safe_dump(
-        value, sort_keys=False, default_flow_style=flow, allow_unicode=True, width=math.inf
-    )
-    return text.rstrip("\n")

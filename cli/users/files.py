@@ -1,30 +1,36 @@
 """Locates and replaces the users file.
 
-All nodes share one file, unless its path contains `{node}`. In that case the files must be identical, and a
-command changes all of them so that they can be copied to the nodes' machines.
+All nodes share one file, unless its path contains `{node}`. In that case a command changes all of them, so
+that they can be copied to the nodes' machines.
 """
 
 import os
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, suppress
 from functools import reduce
 from pathlib import Path
 from typing import NamedTuple
 
 import click
 
-from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.file_locks import awaited_directory
 from allsource.cli.output import display_path, note
 from allsource.cli.users.edit import UsersDocument
-from allsource.config.document import ConfigFault, Fault, read_text
+from allsource.config.document import ConfigFault, Fault
 from allsource.config.load import load_unfinished
-from allsource.config.server import NAME, ServerSettings, is_server_file, load_server_settings
+from allsource.config.schema import Settings
+from allsource.config.server import NAME, is_server_file, load_server_settings
 from allsource.config.values import file_of
-from allsource.node.admission.file import ENCODED_MAX, users_in
-from allsource.node.admission.users import User, revoked_in
+from allsource.node.admission.file import read_users_file, users_in
+from allsource.node.admission.users import User
+from allsource.node.users.facts import UsersText
+from allsource.node.users.record import UsersRecord
+from allsource.storage.files.atomic import NewFile, put
 from allsource.storage.files.durable import FILE_MODE
 from allsource.storage.model.stream_names.namespaces import Namespace
+
+type Change = Callable[[UsersDocument], UsersDocument]
 
 _HEAD = "# Users and grants of the cluster {name}. Nodes reload this file automatically.\n"
 
@@ -39,6 +45,8 @@ class UsersFiles(NamedTuple):
     paths: tuple[Path, ...]
     unwritten: str = ""
     """The value that must still be added to the config file as `auth.users_file`."""
+    settings: Settings | None = None
+    """None for `allsource serve`."""
 
     @property
     def there(self) -> list[Path]:
@@ -46,74 +54,88 @@ class UsersFiles(NamedTuple):
         return [path for path in self.paths if path.exists()]
 
     def read(self) -> UsersDocument:
-        """Read the files. Raises `ConfigFault` if they are invalid, and `ClickException` if they differ."""
-        faults: list[Fault] = []
-        texts = {path: read_text(path, faults, ENCODED_MAX) or "" for path in self.there}
-        if len(set(texts.values())) > 1:
+        """Read the files that name the newest revision. Raises `ConfigFault` if one is invalid, and
+        `ClickException` if they differ."""
+        files = {path: UsersText(*read_users_file(path)) for path in self.there}
+        newest = max((file.revision for file in files.values()), default=0)
+        files = {path: file for path, file in files.items() if file.revision == newest}
+        if len({file.text for file in files.values()}) > 1:
             raise click.ClickException(
-                f"{' and '.join(map(display_path, texts))} differ; copy the correct one over the others"
+                f"{' and '.join(map(display_path, files))} differ; copy the correct one over the others"
             )
-        for path, text in texts.items():
-            users = users_in(text, faults)
-            if faults:
-                raise ConfigFault(path, faults)
-            return UsersDocument(text, tuple(users), tuple(users.namespaces))
-        return UsersDocument(_HEAD.format(name=self.name), ())
+        return next(map(document_of, files.values()), UsersDocument(_HEAD.format(name=self.name), ()))
 
-    def change(self, make: Callable[[UsersDocument], UsersDocument]) -> UsersDocument:
-        """Write the result of `make` to the files, and return it. A lock serializes concurrent commands."""
+    def read_existing(self) -> UsersDocument:
+        """Like `read`, but raises `UsageError` if there is no file."""
+        if not self.there:
+            raise click.UsageError(
+                f"{display_path(self.paths[0])} does not exist, so {self.cluster} has no users yet;"
+                " create it with `allsource users add`"
+            )
+        return self.read()
+
+    def change(self, make: Change) -> UsersDocument:
+        """Write the result of `make` to the files, and return it."""
+        with self._locked():
+            after = edited(before := self.read(), make, display_path(self.paths[0]))
+            self._write(dict.fromkeys(self.paths, after.text), (*before.users, *after.users))
+        return after
+
+    def follow(self, record: UsersRecord, before: UsersText, make: Change) -> None:
+        """Bring the files up to the revision that `make` has made of `before`. A file with edits that the
+        cluster lacks keeps them."""
+        try:
+            with self._locked():
+                files = self._valid()
+                texts = {path: record.text for path in self.paths if not path.exists()}
+                for path, file in files.items():
+                    if not record.has_considered(file):
+                        note(f"warning: {display_path(path)} has edits that no node has read yet")
+                        with suppress(click.ClickException):
+                            texts[path] = edited(document_of(file), make, "").text
+                    elif file.revision < record.revision:
+                        texts[path] = record.text
+                self._write(texts, (*before.users, *record.content.users))
+        except OSError as error:
+            note(f"warning: the cluster has the change, but {error.filename} does not: {error.strerror}")
+
+    def with_edits(self, record: UsersRecord) -> list[Path]:
+        """The files with edits that the cluster lacks."""
+        return [path for path, file in self._valid().items() if not record.has_considered(file)]
+
+    def names_revision(self) -> bool:
+        """Whether a file was written from the cluster's users."""
+        return any(file.revision for file in self._valid().values())
+
+    def _valid(self) -> dict[Path, UsersText]:
+        files = {}
+        for path in self.paths:
+            with suppress(ConfigFault):
+                files[path] = UsersText(*read_users_file(path))
+        return files
+
+    def _locked(self) -> AbstractContextManager[None]:
+        """Serializes concurrent commands."""
         for folder in {path.parent for path in self.paths}:
             folder.mkdir(parents=True, exist_ok=True)
-        with awaited_directory(self.paths[0].parent):
-            after = make(before := self.read())
-            if not _parses_as_intended(after):
-                raise click.ClickException(
-                    f"{display_path(self.paths[0])} uses a YAML style that this command cannot edit. Start"
-                    " each entry with a dash (`- name: ...`) and replace its aliases, or edit it by hand"
-                )
-            files = [NewFile(path.resolve(), after.text.encode(), _mode_of(path)) for path in self.paths]
-            known = self._certified_names()
-            if new := {user.name for user in (*before.users, *after.users) if user.certificate} - known:
-                names = "".join(f"{name}\n" for name in sorted(known | new))
-                files.append(NewFile(self.certified, names.encode(), _mode_of(self.paths[0])))
-            put(*files)
-        return after
+        return awaited_directory(self.paths[0].parent)
+
+    def _write(self, texts: Mapping[Path, str], users: Iterable[User]) -> None:
+        files = [NewFile(path.resolve(), text.encode(), _mode_of(path)) for path, text in texts.items()]
+        known = self.certified_names()
+        if new := {user.name for user in users if user.certificate} - known:
+            names = "".join(f"{name}\n" for name in sorted(known | new))
+            files.append(NewFile(self.certified, names.encode(), _mode_of(self.paths[0])))
+        put(*files)
 
     @property
     def certified(self) -> Path:
         """Lists every name that has had certificates. It outlasts an edit of the users file by hand."""
         return self.paths[0].with_name(f"{self.paths[0].name}.certified")
 
-    def _certified_names(self) -> set[str]:
+    def certified_names(self) -> set[str]:
+        """The content of `certified`."""
         return set(self.certified.read_text().split()) if self.certified.exists() else set()
-
-    def check_not_revoked(self, document: UsersDocument, name: str) -> None:
-        """Raise `UsageError` if a new user of this name would accept an earlier user's certificates."""
-        if name in revoked_in(document.text) | self._certified_names():
-            raise click.UsageError(
-                f"an earlier user {name} had certificates, which would work again. Choose another name,"
-                f" such as {name}-2. If they have expired or their CA is gone, remove the lines with {name}"
-                f" from {display_path(self.certified)} and {display_path(self.paths[0])}"
-            )
-
-    def named(self, document: UsersDocument, name: str) -> User:
-        """The user of this name; raises `UsageError` if there is none."""
-        for user in document.users:
-            if user.name == name:
-                return user
-        known = ", ".join(user.name for user in document.users) or "nobody"
-        raise click.UsageError(f"{display_path(self.paths[0])} has no user {name!r}; it has {known}")
-
-    def namespace(self, document: UsersDocument, name: str) -> Namespace:
-        """The namespace of this name; raises `UsageError` if there is none."""
-        for namespace in document.namespaces:
-            if namespace.name == name:
-                return namespace
-        known = ", ".join(each.name for each in document.namespaces) or "none"
-        raise click.UsageError(
-            f"{display_path(self.paths[0])} has no namespace {name!r}; it has {known}."
-            " `allsource namespaces add` declares one"
-        )
 
     def note_remaining_steps(self) -> None:
         """Say how to make the nodes use the file, if the config file does not name it."""
@@ -134,16 +156,28 @@ def users_files_of(file: Path) -> UsersFiles:
     if not path:
         unwritten = f"users/{settings.cluster_name}.yaml"
         path = str(Path(os.path.abspath(file)).parent / unwritten)
-    ids = [NAME] if isinstance(settings, ServerSettings) else [node.id for node in settings.all_nodes]
+    of_nodes = settings if isinstance(settings, Settings) else None
+    ids = [node.id for node in of_nodes.all_nodes] if of_nodes else [NAME]
     paths = dict.fromkeys(file_of(path, each) for each in ids)
-    return UsersFiles(file, settings.cluster_name, tuple(paths), unwritten)
+    return UsersFiles(file, settings.cluster_name, tuple(paths), unwritten, of_nodes)
 
 
-def _parses_as_intended(document: UsersDocument) -> bool:
-    """Whether the text parses to the intended users and namespaces."""
+def document_of(file: UsersText) -> UsersDocument:
+    """A parsed file, for editing."""
+    return UsersDocument(file.text, tuple(file.users), tuple(file.users.namespaces))
+
+
+def edited(before: UsersDocument, make: Change, where: str) -> UsersDocument:
+    """The result of `make`. Raises `ClickException` unless its text parses to what was intended."""
+    after = make(before)
     faults: list[Fault] = []
-    users = users_in(document.text, faults)
-    return (tuple(users), tuple(users.namespaces)) == (document.users, document.namespaces) and not faults
+    users = users_in(after.text, faults)
+    if faults or (tuple(users), tuple(users.namespaces)) != (after.users, after.namespaces):
+        raise click.ClickException(
+            f"{where} uses a YAML style that this command cannot edit. Start each entry with a dash"
+            " (`- name: ...`) and replace its aliases, or edit it by hand"
+        )
+    return after
 
 
 def check_allowed(namespaces: Iterable[Namespace], user: User | None = None) -> None:

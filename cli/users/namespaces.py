@@ -1,18 +1,16 @@
 """The subcommands of `allsource namespaces`."""
 
-from pathlib import Path
-
 import click
 
-from allsource.cli.config_file import FileFirstCommand, config_argument
+from allsource.cli.config_file import FileFirstCommand
 from allsource.cli.options import NOTHING_CHANGED, PREFIX, dry_run_option, yes_option
 from allsource.cli.output import note, to_type
 from allsource.cli.users.contents import check_unused, erase_contents, note_what_stays
 from allsource.cli.users.edit import UsersDocument
-from allsource.cli.users.files import UsersFiles, check_allowed, users_files_of
+from allsource.cli.users.files import check_allowed
 from allsource.cli.users.grants import LimitValue
+from allsource.cli.users.place import UsersPlace, place_options
 from allsource.cli.users.usage import list_
-from allsource.config.server import is_server_file
 from allsource.config.values import written_size
 from allsource.node.admission.users import QUOTA
 from allsource.storage.model.stream_names.namespaces import Namespace
@@ -31,8 +29,8 @@ _adopt_option = click.option(
 def namespaces() -> None:
     """Manage the namespaces of teams, and their quotas.
 
-    A namespace is the streams, tags and groups whose names begin with its prefixes. The users file declares
-    it. If the nodes run on other machines, copy that file there after a change.
+    A namespace is the streams, tags and groups whose names begin with its prefixes. A change takes effect
+    like one of `allsource users`.
     """
 
 
@@ -40,7 +38,7 @@ namespaces.add_command(list_)
 
 
 @namespaces.command(cls=FileFirstCommand)
-@config_argument
+@place_options
 @click.argument("name")
 @click.option(
     "--prefix",
@@ -52,12 +50,12 @@ namespaces.add_command(list_)
 )
 @_quota_option
 @_adopt_option
-def add(file: Path, name: str, prefixes: tuple[str, ...], quota: int | None, adopt: bool) -> int:
+def add(place: UsersPlace, name: str, prefixes: tuple[str, ...], quota: int | None, adopt: bool) -> int:
     """Declare a namespace.
 
     If the cluster is running and a prefix is in use, it needs --adopt.
     """
-    place, new = users_files_of(file), Namespace(name, tuple(dict.fromkeys(prefixes)), quota or None)
+    new = Namespace(name, tuple(dict.fromkeys(prefixes)), quota or None)
     _check_enforced(place, quota)
 
     def added(document: UsersDocument) -> UsersDocument:
@@ -68,16 +66,16 @@ def add(file: Path, name: str, prefixes: tuple[str, ...], quota: int | None, ado
 
     if not adopt:
         added(place.read())  # its errors come first
-        check_unused(file, new)
+        check_unused(place, new)
     place.change(added)
     _describe(place, new)
-    note(f"To add a user: {to_type('users', 'add', file, 'NAME', '--namespace', name)}")
+    note(f"To add a user: {to_type('users', 'add', *place.arguments, 'NAME', '--namespace', name)}")
     place.note_remaining_steps()
     return 0
 
 
 @namespaces.command("set", cls=FileFirstCommand)
-@config_argument
+@place_options
 @click.argument("name")
 @click.option("--add-prefix", "added", type=PREFIX, multiple=True, help="A further prefix; repeatable.")
 @click.option(
@@ -86,7 +84,7 @@ def add(file: Path, name: str, prefixes: tuple[str, ...], quota: int | None, ado
 @_quota_option
 @_adopt_option
 def set_(
-    file: Path,
+    place: UsersPlace,
     name: str,
     *,
     added: tuple[str, ...],
@@ -100,7 +98,6 @@ def set_(
     """
     if not (added or removed) and quota is None:
         raise click.UsageError("say what to change, with --bytes, --add-prefix or --remove-prefix")
-    place = users_files_of(file)
     _check_enforced(place, quota)
 
     def changed(document: UsersDocument) -> UsersDocument:
@@ -119,39 +116,38 @@ def set_(
     changed(before := place.read())  # its errors come first
     old = place.namespace(before, name).prefixes
     if not adopt and (gained := tuple(each for each in added if not each.startswith(old))):
-        check_unused(file, Namespace(name, gained))
+        check_unused(place, Namespace(name, gained))
     _describe(place, place.namespace(place.change(changed), name))
     return 0
 
 
 @namespaces.command(cls=FileFirstCommand)
-@config_argument
+@place_options
 @click.argument("name")
 @click.option("--erase", is_flag=True, help="First erase and delete all that it has, and give a receipt.")
 @dry_run_option("what would stay or be erased")
 @yes_option
-def remove(file: Path, name: str, erase: bool, dry_run: bool, yes: bool) -> int:
+def remove(place: UsersPlace, name: str, erase: bool, dry_run: bool, yes: bool) -> int:
     """Remove a namespace that no grant names.
 
     It lists the streams, groups and retention policies that stay. With --erase, it asks, and removes the
     namespace only after a complete receipt. After an interruption, repeat it.
     """
-    place = users_files_of(file)
 
     def removed(document: UsersDocument) -> UsersDocument:
         namespace = place.namespace(document, name)
         if users := [user.name for user in document.users if namespace in user.namespaces()]:
             raise click.UsageError(
                 f"the grants of {', '.join(users)} name the namespace {name}. Remove each user, or run"
-                f" `{to_type('users', 'revoke', file, users[0], '--namespace', name)}`"
+                f" `{to_type('users', 'revoke', *place.arguments, users[0], '--namespace', name)}`"
             )
         return document.without(namespace)
 
     removed(before := place.read())  # its errors come first
     if erase:
-        erase_contents(file, name, dry_run=dry_run, yes=yes)
+        erase_contents(place, name, dry_run=dry_run, yes=yes)
     else:
-        note_what_stays(file, place.namespace(before, name))
+        note_what_stays(place, place.namespace(before, name))
     if dry_run:
         note(NOTHING_CHANGED)
         return 0
@@ -160,7 +156,7 @@ def remove(file: Path, name: str, erase: bool, dry_run: bool, yes: bool) -> int:
     return 0
 
 
-def _describe(place: UsersFiles, namespace: Namespace) -> None:
+def _describe(place: UsersPlace, namespace: Namespace) -> None:
     name, prefixes, quota = namespace
     limit = written_size(quota) if quota else "none"
     note(f"Namespace {name}: prefixes {', '.join(prefixes)}; quota {limit}")
@@ -173,8 +169,8 @@ def _describe(place: UsersFiles, namespace: Namespace) -> None:
         )
 
 
-def _check_enforced(place: UsersFiles, quota: int | None) -> None:
-    if quota and is_server_file(place.cluster):
+def _check_enforced(place: UsersPlace, quota: int | None) -> None:
+    if quota and place.files and place.files.settings is None:
         raise click.UsageError(
             "`allsource serve` cannot enforce a quota; omit --bytes, or move to a cluster"
         )

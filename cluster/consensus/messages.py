@@ -244,6 +244,8 @@ class Heartbeat(NativeStruct):
     namespaces: bytes = b""
     """The sizes of the namespaces in the sender's replicas (`node.namespaces.usage`), in about two
     heartbeats a second. The shell fills this in."""
+    users_revision: Natural = 0
+    """The revision of the cluster's users that the sender has (rule 61). The shell fills this in."""
 
     @property
     def readiness(self) -> Readiness:

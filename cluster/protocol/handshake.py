@@ -51,6 +51,7 @@ from allsource.cluster.protocol.handshake_frames import (
     WelcomeBody,
     WireLimits,
     check_not_refused,
+    claimed_in,
     read_accepted,
     read_challenge,
     read_identity,
@@ -426,6 +427,9 @@ class AcceptorHandshake:
         needs."""
         other: Role = CLIENT if role == PEER else PEER
         if self._opened(other, payload) is None:
+            has_user = bool(claimed_in(payload)) or self.shown is not None
+            if role == CLIENT and has_user and not self._config.users.is_confirmed():
+                return ProtocolError("not_ready", "this node does not know the current users yet; retry")
             return ProtocolError("wrong_secret", _UNKNOWN[role])
         if role == PEER:
             return ProtocolError(

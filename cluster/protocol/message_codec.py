@@ -109,7 +109,7 @@ MESSAGES = (
     _layout(9, Echo),
     _layout(10, EchoReply),
 )
-BEAT = _layout(Kind.BEAT, Heartbeat, optional=("", b""))
+BEAT = _layout(Kind.BEAT, Heartbeat, optional=("", b"", 0))
 
 _BY_CLASS = {layout.cls: layout for layout in MESSAGES}
 _BY_NUMBER = {layout.number: layout for layout in MESSAGES}

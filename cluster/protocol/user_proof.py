@@ -109,6 +109,10 @@ class KnownUsers(Protocol):
         """Whether the user may authenticate by certificate."""
         ...
 
+    def is_confirmed(self) -> bool:
+        """Whether the users are current. If not, an unknown credential may be a new one."""
+        ...
+
 
 class NoUsers:
     """No users are defined, so only the client secret is accepted."""
@@ -118,6 +122,9 @@ class NoUsers:
 
     def is_certified(self, user: str) -> bool:
         return False
+
+    def is_confirmed(self) -> bool:
+        return True
 
 
 class OpenedProof(NamedTuple):

@@ -140,7 +140,7 @@ class Replica:
         """The number of outcomes so far. No commit index or leadership changes without one."""
         self.sample: tuple[int, ...] = ()
         """What the heartbeats report about this node's traffic."""
-        self.users_digest = 0
+        self.users_digest = self.users_revision = 0
         """What the heartbeats report about this node's users."""
         self.namespaces = b""
         """What the next heartbeats report about the namespaces."""
@@ -337,7 +337,7 @@ class Replica:
         for peer, beat in beats.items():
             beat.wall_us = wall_us
             beat.sample = self.sample
-            beat.users_digest = self.users_digest
+            beat.users_digest, beat.users_revision = self.users_digest, self.users_revision
             beat.backup_us = self.backup_us
             beat.serves_http = self.serves_http
             self.sent_groups = beat.groups

@@ -7,8 +7,9 @@
 * `redaction`: removes from a response what the user may not see.
 * `label_marks`: records and shows the times of erasures by label, each within its streams.
 * `accounts`: enforces the limits on this node.
+* `writing`: formats the entries of a users file.
 * `file`: parses and validates the users file.
-* `watcher`: reloads the users file when it changes.
+* `watcher`: holds the current users, and reloads the file. `node.users` decides what that changes.
 
 All but `pipeline`, `label_marks` and the last two are pure.
 

@@ -6,7 +6,9 @@
       prefixes: [shop-]
       bytes: 10GiB                         # its quota
     - name: orders
-      tokens: ["sha256:3de58269..."]       # two during a rotation; `allsource users` writes them
+      tokens:                              # two during a rotation; `allsource users` writes them
+        - sha256:3de58269...
+        - sha256:71c0a9e4... until 2030-01-31T12:00:00Z
       certificate: true                    # a client certificate with this name also authenticates
       grants:
         - roles: [read, append]
@@ -23,6 +25,7 @@ import re
 from collections.abc import Iterator
 from difflib import get_close_matches
 from pathlib import Path
+from typing import NamedTuple
 
 from allsource.cluster.protocol.user_proof import TOKENS_MAX, read_access_token, without_tokens
 from allsource.config.document import (
@@ -53,6 +56,7 @@ from allsource.storage.model.stream_names.namespaces import (
     Namespaces,
     overlap,
 )
+from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
 BYTES_MAX = 1 << 20
 """Enough for a few thousand users, which take about a second to parse, off the event loop."""
@@ -60,13 +64,25 @@ ENCODED_MAX = 4 * BYTES_MAX
 """The size of a file of that many characters in the widest encoding."""
 _EXPANDED_MAX = 16 * BYTES_MAX
 
-_DIGEST = re.compile("sha256:([0-9a-f]{64})")
+_DIGEST = re.compile("sha256:([0-9a-f]{64})(?: +until +(.+))?")
 _USER_KEYS = ("name", "tokens", "certificate", "grants", "limits")
 _GRANT_KEYS = ("roles", "streams", "tags", "groups", "namespace")
 _NAMESPACE_KEYS = ("namespace", "prefixes", "bytes")
 
 
-def read_users(path: Path, *, needs_content: bool = False) -> Users:
+class UsersFile(NamedTuple):
+    """The text of a users file, and what it defines."""
+
+    text: str
+    users: Users
+
+
+def read_users(path: Path) -> Users:
+    """The users of `read_users_file`."""
+    return read_users_file(path).users
+
+
+def read_users_file(path: Path, *, needs_content: bool = False) -> UsersFile:
     """Read the users file. Raises `ConfigFault` with every error found. With `needs_content`, a blank file
     is an error too: a failed copy leaves such a file. A comment is content."""
     faults: list[Fault] = []
@@ -76,7 +92,7 @@ def read_users(path: Path, *, needs_content: bool = False) -> Users:
         faults.append(Fault(0, "", "has no content; to remove all users, write [] or a comment"))
     if faults:
         raise ConfigFault(path, faults)
-    return users
+    return UsersFile(text or "", users)
 
 
 def users_in(text: str, faults: list[Fault]) -> Users:
@@ -164,16 +180,17 @@ class _UsersReader:
         if keys is None:
             return User("")
         certificate = keys.values.get("certificate")
+        name, tokens = self._name(keys, key), dict(self._tokens(keys.values.get("tokens"), f"{key}.tokens"))
         user = User(
-            self._name(keys, key),
-            tuple(self._tokens(keys.values.get("tokens"), f"{key}.tokens")),
+            name,
+            (),
             certificate is not None and self._boolean(certificate, f"{key}.certificate"),
             tuple(
                 self._grant(grant, f"{key}.grants[{i}]")
                 for i, grant in enumerate(self.items(keys.values.get("grants"), f"{key}.grants"))
             ),
             self._limits(keys.values.get("limits"), f"{key}.limits"),
-        )
+        ).with_tokens(tokens)
         if user.certificate and user.name in self._revoked:
             message = f"the revoked certificates of {user.name} would work again; allowed: another name"
             self._faults.append(Fault(keys.line, f"{key}.name", message))
@@ -217,12 +234,16 @@ class _UsersReader:
             self._faults.append(Fault(item.line, key, f"is the same as {self._taken[what]}"))
         self._taken.setdefault(what, key)
 
-    def _tokens(self, item: Item | None, key: str) -> Iterator[str]:
+    def _tokens(self, item: Item | None, key: str) -> Iterator[tuple[str, int | None]]:
         for i, token in enumerate(self.items(item, key)):
             text = _text(token)
             if digest := _DIGEST.fullmatch(text):
                 self._take(digest[1], token, f"{key}[{i}]")
-                yield digest[1]
+                try:
+                    yield digest[1], as_microseconds(read_time(digest[2])) if digest[2] else None
+                except ValueError:
+                    message = f"found {digest[2]!r} after `until`; allowed: {TIME_FORMS}"
+                    self._faults.append(Fault(token.line, f"{key}[{i}]", message))
             else:
                 what = "a token itself" if read_access_token(text) else "something else"
                 allowed = "sha256: and the 64 hexadecimal digits of a token's SHA-256"

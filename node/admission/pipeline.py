@@ -19,9 +19,11 @@ from allsource.cluster.budgets.fair_share import FairShares, UserWindow
 from allsource.cluster.protocol.listing import granted_in
 from allsource.cluster.protocol.requests import (
     AppendRequest,
+    DescribeCluster,
     ErasureReceipt,
     FindEvents,
     ListStreams,
+    Ping,
     ReadMark,
     ReadReceipt,
     Request,
@@ -61,8 +63,8 @@ class PortService(Protocol):
 
 class Admission:
     """The users' windows and accounts on this node. `now_us` is a monotonic clock. `refused` is called for
-    each rejected request. `receipts` serves `ReadReceipt` in place of the service. The defaults limit no
-    one."""
+    each rejected request. `receipts` serves `ReadReceipt` in place of the service. `check_users` raises
+    if the node may have missed a change of the users. The defaults limit no one."""
 
     def __init__(
         self,
@@ -74,10 +76,12 @@ class Admission:
         sampler: RequestSampler | None = None,
         receipts: Callable[[User, ReadReceipt, int, Reply], None] | None = None,
         *,
+        check_users: Callable[[], None] = lambda: None,
         on_fault: OnFault = not_expected,
     ) -> None:
         self._receipts, self._on_fault = receipts, on_fault
         self._tasks: set[asyncio.Task[None]] = set()
+        self.check_users = check_users
         self._receipt_audit = None if audit is None else _ReceiptAudit(audit)
         self.accounts = accounts or Accounts(lambda name: None, now_us, lambda limit: None)
         self.refused = refused
@@ -108,6 +112,10 @@ class Admission:
         reply = self.audited(user, origin, request, reply)
         if not user.is_superuser:
             try:
+                if type(request) is not Ping and not (
+                    type(request) is DescribeCluster and user.is_operator
+                ):
+                    self.check_users()
                 if (denied := refusal(user, request)) is not None:
                     raise denied
                 if type(request) is FindEvents:

@@ -36,7 +36,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.admission.authorization import may_append, refusal
 from allsource.node.admission.grants import Rights
-from allsource.node.admission.users import User
+from allsource.node.admission.users import TOKEN_OF, User
 from allsource.storage.model.chunks import Chunk, pack_chunks, pack_events, unpack_chunk
 from allsource.storage.model.deletion.deletions import record_in
 from allsource.storage.model.deletion.retention import policy_chunks, stored_policies
@@ -294,6 +294,10 @@ def _public_status(view: dict[str, Any], user: User) -> dict[str, Any]:
         for move in view.get("moves", ())
     ]
     warnings = [each for each in view.get("warnings", ()) if each["kind"] not in ("settings", "namespace")]
+    own_token = TOKEN_OF.format(user.name)
+    warnings = [
+        each for each in warnings if each["kind"] != "token" or each["message"].startswith(own_token)
+    ]
     nodes = [{**each, "catch_up_bytes_per_s": None} for each in view.get("nodes", ())]
     public = {"warnings": warnings, "partitions": partitions, "moves": moves}
     if user.is_in_namespace:

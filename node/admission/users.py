@@ -63,6 +63,8 @@ class User:
     limits: UserLimits = NO_LIMITS
     is_superuser: bool = False
     """The caller presented the client secret or the cluster secret, and may make any request."""
+    expiries: tuple[tuple[str, int], ...] = field(default=(), repr=False)
+    """The digest of each token that expires, and its end in microseconds since 1970."""
 
     @cached_property
     def rights(self) -> Rights:
@@ -111,6 +113,21 @@ class User:
         covers_all = self.rights.read_streams.covers_all
         return all(all(map(covers_all, each.stream_prefixes)) for each in self.namespaces("delete"))
 
+    def with_tokens(self, tokens: Mapping[str, int | None]) -> User:
+        """With these digests, each with its end or None."""
+        expiries = tuple((digest, end_us) for digest, end_us in tokens.items() if end_us is not None)
+        return replace(self, tokens=tuple(tokens), expiries=expiries)
+
+    @property
+    def token_ends(self) -> dict[str, int | None]:
+        """The argument of `with_tokens`."""
+        return dict.fromkeys(self.tokens) | dict(self.expiries)
+
+    @property
+    def is_operator(self) -> bool:
+        """Whether the user may see the state of a node whose users are not confirmed."""
+        return self.has("ops") or self.has("admin")
+
     @property
     def credentials(self) -> tuple[str, ...]:
         """What authenticates as this user: the token digests, and `CERTIFICATE` if allowed."""
@@ -146,7 +163,7 @@ class Users:
         Nodes compare it, so a later release must compute the same number for the same file."""
         users: dict[str, object] = {
             user.name: [
-                sorted(user.credentials),
+                sorted((*user.credentials, *(f"{digest} {end}" for digest, end in user.expiries))),
                 sorted([sorted(names) for names in grant[:4]] for grant in user.grants),
                 {name: limit for name, limit in user.limits._asdict().items() if limit is not None},
             ]
@@ -155,6 +172,21 @@ class Users:
         for each in self.namespaces:  # no user's name has a space
             users[f"namespace {each.name}"] = [sorted(each.prefixes), each.quota_bytes]
         return 1 + int.from_bytes(hashlib.sha256(json.dumps(users, sort_keys=True).encode()).digest()[:6])
+
+    def unexpired(self, now_us: int) -> Users:
+        """Without the tokens that have expired."""
+        ended = {digest for user in self for digest, end_us in user.expiries if end_us <= now_us}
+
+        def valid(user: User) -> User:
+            tokens = {digest: end for digest, end in user.token_ends.items() if digest not in ended}
+            return user if len(tokens) == len(user.tokens) else user.with_tokens(tokens)
+
+        return Users(list(map(valid, self)), self.namespaces) if ended else self
+
+    @cached_property
+    def expiries(self) -> list[tuple[int, str]]:
+        """The end of each token that has one, with its user, the earliest first."""
+        return sorted((end_us, user.name) for user in self for _, end_us in user.expiries)
 
     def named(self, name: str) -> User | None:
         """The user of this name."""
@@ -182,6 +214,8 @@ class Users:
         return now is before or now.rights.include(before.rights)
 
 
+TOKEN_OF = "An access token of {} expires"
+"""How the status warning for a user begins."""
 REVOKED = "# Revoked: the certificates of {}. Keep this line."
 """Takes the place of a removed user with certificates, so that no later one of that name accepts
 them. Users files have this text, so it must not change."""

@@ -67,12 +67,14 @@ from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.http.subscriptions.transports import EVENT_STREAM
 from allsource.node.http.timers import TimerRoutes
 from allsource.node.http.top import TopRoutes
+from allsource.node.http.users import UserRoutes
 from allsource.node.http.writes import WriteRoutes
 from allsource.node.load.recorder import LoadRecorder
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.peer_requests import PeerRequests
 from allsource.node.reconcile.controller import Controller
+from allsource.node.users.service import ClusterUsers
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
 
@@ -162,6 +164,8 @@ class Administration(NamedTuple):
     """Applies changes of the membership."""
     founding: PartialFounding | None = None
     """Founds the cluster without some nodes."""
+    users: ClusterUsers | None = None
+    """None if the node has no users file."""
 
     def __repr__(self) -> str:
         return "<Administration>"  # without the secrets
@@ -175,6 +179,7 @@ class Administration(NamedTuple):
             yield ScavengeRoutes(self.scavenging, audit)
         if self.secrets:
             yield MembershipRoutes(self.secrets, self.controller, audit, self.founding)
+            yield UserRoutes(self.secrets, self.users, audit)
 
 
 def make_app(

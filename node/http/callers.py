@@ -41,12 +41,16 @@ from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.http.bodies import read_ahead
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.guards import NotSigned, check_signed
-from allsource.node.http.operations import operation_of
+from allsource.node.http.operations import Operation, operation_of
 from allsource.node.observe.audit import Audit
 from allsource.storage.model.errors import AllsourceError, Rejected
 
 SIGNED_BYTES_MAX = 64 << 10
 """The limit for a signed body, which has to be read before the caller is authenticated."""
+_ABOUT_THE_NODE = (
+    *("GET /metrics", "GET /v1/me", "GET /v1/cluster", "GET /v1/cluster/activity", "GET /v1/cluster/map"),
+    "POST /v1/cluster/found",
+)
 
 
 class Unauthorized(Rejected):
@@ -190,6 +194,8 @@ class Callers:
         if (operation is not None and operation.is_public) or self.admits_anonymously(request):
             return
         caller = await self._find(request)
+        if self.users is not None and _depends_on_users(request, caller, operation):
+            self.users.check_confirmed()
         if caller is None:
             self._reject(request)
         if operation is not None and (role := operation.role) is not None and not caller.user.has(role):
@@ -211,7 +217,8 @@ class Callers:
 
     async def _find(self, request: web.Request) -> Caller | None:
         if SIGNATURE_HEADER in request.headers:
-            body = await read_ahead(request, SIGNED_BYTES_MAX)
+            operation = operation_of(request)
+            body = await read_ahead(request, (operation and operation.signed_bytes_max) or SIGNED_BYTES_MAX)
             given = request.headers[SIGNATURE_HEADER]
             fault = fault_of(given, self._secrets, request.method, request.raw_path, body)
             if fault is not None:
@@ -256,6 +263,17 @@ class Callers:
             if is_given
             else f"authentication is required: send 'Authorization: Bearer TOKEN'; {self._advice}"
         )
+
+
+def _depends_on_users(request: web.Request, caller: Caller | None, operation: Operation | None) -> bool:
+    """Whether the request needs a node that knows the current users (rule 61). An operator must be able to
+    examine any node, and to found a cluster."""
+    if caller is None:
+        return bool(read_access_token(_bearer_in(request)) or connection_context_of(request).certified)
+    if caller.user.is_superuser:
+        return False
+    is_exempt = operation is not None and (operation.role == "ops" or operation.route in _ABOUT_THE_NODE)
+    return not (is_exempt and caller.user.is_operator)
 
 
 def _bearer_in(request: web.BaseRequest) -> str:

@@ -112,6 +112,8 @@ class Operation:
     """Whether the route appends, but reports `TimestampAhead` within a successful response."""
     is_signed: bool = False
     """Whether the request must be signed with the cluster secret."""
+    signed_bytes_max: int = 0
+    """The limit for a signed body, if the usual one is too small."""
     requires_body: bool = True
     """False if the `body` may be left out."""
     allows_head: bool = True

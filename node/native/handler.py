@@ -25,6 +25,7 @@ from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.internal import within
 from allsource.node.requests.service import Service, system_stream_of
 from allsource.node.retention.policies import NativeChanges
+from allsource.storage.model.errors import NoOwner
 from allsource.storage.model.partition import POLICY_STREAM
 
 _FOR_COPIES = frozenset((OfferRows, ReadRows))
@@ -105,6 +106,12 @@ class NativeHandler:
             return
         user = (self._user_of(name) or User(name)) if name else WITH_CLIENT_SECRET  # removed: no grants
         if changes and isinstance(request, AppendRequest) and system_stream_of(request) == POLICY_STREAM:
+            try:
+                if name:
+                    self._admission.check_users()
+            except NoOwner as error:
+                reply(error)
+                return
             changes.start(within(node.submit, timeout_ms), user, caller.origin, request, reply)
         else:
             self._admission.submit(node, user, caller.origin, request, timeout_ms, reply, caller)

@@ -10,6 +10,7 @@
 * `startup_log`: what a starting node logs about its store and its addresses.
 * `loopback_watch`: warns about host names that resolve to a loopback address.
 * `pause_watch`: reports the node's own pauses and slow syncs.
+* `token_watch`: reports access tokens that expire soon, and users that are not confirmed.
 * `reloads`: reports failed reloads, and users that differ between nodes.
 * `log_backoff`: limits how often a lasting condition or a repeated event is logged.
 * `leadership`: merges leadership changes into one log line.

@@ -1,11 +1,12 @@
 """The monitors of a process's ports, which the listeners update and the status reports."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from allsource.node.observe.certificate_watch import CertificateWatch
 from allsource.node.observe.connection_limits import ConnectionLimits
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.observe.reloads import Reloads
+from allsource.node.observe.token_watch import TokenWatch
 
 
 @dataclass(frozen=True)
@@ -16,3 +17,4 @@ class PortMonitors:
     connection_limits: ConnectionLimits
     reloads: Reloads
     insecure_callers: InsecureCallers
+    tokens: TokenWatch = field(default_factory=TokenWatch)

@@ -58,7 +58,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.partition import AUDIT_STREAM
+from allsource.storage.model.partition import CONTROL_STREAMS
 
 PARTITIONS_ON_LOOP = 32
 """The event loop computes the maps of up to this many partitions itself."""
@@ -470,7 +470,7 @@ class Eraser:
         if partition != self._reconciler.map.control:
             await self._read_to_end(ReadPartition(partition, limit=PAGE_EVENTS))
             return
-        for stream in (CONTROL_STREAM, AUDIT_STREAM):
+        for stream in CONTROL_STREAMS:
             with suppress(NotFound):  # a quorum has confirmed that the stream is empty
                 await self._read_to_end(ReadStream(stream, limit=PAGE_EVENTS))
 

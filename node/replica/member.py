@@ -5,7 +5,7 @@ and last to the metrics and the log (rule 31). `assembly` builds the object.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from structlog.typing import FilteringBoundLogger
@@ -50,8 +50,8 @@ class ServingNode:
         """Where the listeners submit requests. `allsource.testing` replaces it to inject faults."""
         self.write_failures = 0
         """How often the disk was too full for a write of the log."""
-        self.users_digests: dict[str, int] = {}
-        """By peer, the `users_digest` of its latest heartbeat."""
+        self.on_beat: Callable[[str, Heartbeat], None] = lambda peer, beat: None
+        """Observes the peers' heartbeats."""
         driver.work = self
 
     # -- lifecycle
@@ -99,7 +99,7 @@ class ServingNode:
         if beat.sync_wait_us:
             return
         self.driver.beat(peer, beat)
-        self.users_digests[peer] = beat.users_digest
+        self.on_beat(peer, beat)
         if beat.namespaces:
             self.tasks.namespaces.record_report(peer, beat.namespaces)
         self.tasks.scavenger.last_backup.record_heartbeat(beat)

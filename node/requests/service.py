@@ -78,6 +78,7 @@ from allsource.storage.model.events import check_event_type
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import (
     SYSTEM_PREFIX,
+    USERS_STREAM,
     check_beginning,
     check_name,
     check_own_stream,
@@ -208,6 +209,8 @@ class Service:
                 partition = self._partition_of_append(request, is_system or forwarded)
             else:
                 partition = partition_of_read(request, self._partition_count)
+                if partition == self._partition_count and not (is_system or forwarded):
+                    _check_public(request)
                 min_index = parse_token(request.token, partition) if request.token else 0
             self._check_capacity(is_append)
         except AllsourceError as error:
@@ -399,6 +402,11 @@ class Service:
         for context in self._deadlines.contexts():
             context.attempt_lost()
             context.refuse(leaving())
+
+
+def _check_public(request: ReadRequest) -> None:
+    if isinstance(request, ReadStream | LookupIds) and request.stream == USERS_STREAM:
+        raise InvalidRequest(f"only nodes read {USERS_STREAM}; `allsource users list` shows the users")
 
 
 def system_stream_of(request: AppendRequest) -> str:

@@ -4,8 +4,8 @@ The partition is the CRC-32 of the id's UTF-8 bytes, modulo the partition count.
 `{tag}` is hashed instead of the whole id. The CRC is zlib's (RFC 1952), which every language has. This
 function must never change, because the location of every stored event depends on it.
 
-Two streams are not hashed: `$cluster` holds the versions of the cluster map, and `$audit` the audit log.
-They are in the *control partition*, whose number equals the partition count.
+Three streams are not hashed: `$cluster` holds the cluster map, `$cluster/users` the users, and `$audit` the
+audit log. They are in the *control partition*, whose number equals the partition count.
 
 This module is in `storage` rather than `cluster` because embedded repositories are partitioned too.
 """
@@ -27,6 +27,8 @@ GROUPS = "$group/"
 (`model.stream_names.groups`)."""
 CONTROL_STREAM = "$cluster"
 """The stream of the cluster map."""
+USERS_STREAM = "$cluster/users"
+"""The stream of the cluster's users (`node.users`). Only nodes read it."""
 AUDIT_STREAM = "$audit"
 """The stream of administrative actions and failed authentications."""
 DELETIONS = "$deletions/"
@@ -44,7 +46,7 @@ KEPT_IDS_MARK = "allsource:kept-ids"
 POLICY_STREAM = "$retention"
 """The stream of the retention policies (`model.deletion.retention`). It is hashed like an application's
 stream."""
-_CONTROL_STREAMS = (CONTROL_STREAM, AUDIT_STREAM)
+CONTROL_STREAMS = (CONTROL_STREAM, USERS_STREAM, AUDIT_STREAM)
 DOT_SEGMENTS = (".", "..")
 """The names that HTTP clients remove from a URL's path, even if they are percent-encoded (RFC 3986 §5.2.4).
 A node does not create such streams, because a request for one would reach another route."""
@@ -79,7 +81,7 @@ def is_reserved(stream: str) -> bool:
 def is_system_stream(stream: str) -> bool:
     """Whether the store itself uses this stream. Another name with `$` can belong to an application that
     created the stream before such names were reserved."""
-    return stream in _CONTROL_STREAMS or stream == POLICY_STREAM or stream.startswith((GROUPS, DELETIONS))
+    return stream in CONTROL_STREAMS or stream == POLICY_STREAM or stream.startswith((GROUPS, DELETIONS))
 
 
 def is_unlisted(stream: str) -> bool:
@@ -177,8 +179,8 @@ def hash_tag(stream: str) -> str:
 
 def partition_of(stream: str, partition_count: int = PARTITION_COUNT) -> int:
     """The partition of a stream: CRC-32 of its hash tag's UTF-8 bytes, modulo the count; for
-    `CONTROL_STREAM` and `AUDIT_STREAM` the count itself."""
-    if stream in _CONTROL_STREAMS:
+    `CONTROL_STREAMS` the count itself."""
+    if stream in CONTROL_STREAMS:
         return partition_count
     tag = hash_tag(stream) if "{" in stream else stream
     return zlib.crc32(tag.encode()) % partition_count
@@ -196,8 +198,8 @@ def deletions_stream(partition: int, partition_count: int) -> str:
 
 def partitions_of(prefix: str, partition_count: int) -> range:
     """The partitions that can hold streams with this prefix. The control partition is included only if the
-    prefix is not empty and matches one of its two streams."""
-    is_control = bool(prefix) and any(stream.startswith(prefix) for stream in _CONTROL_STREAMS)
+    prefix is not empty and matches one of its streams."""
+    is_control = bool(prefix) and any(stream.startswith(prefix) for stream in CONTROL_STREAMS)
     return range(partition_count + is_control)
 
 

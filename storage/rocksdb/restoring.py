@@ -412,6 +412,7 @@ class Restoring(Restore):
                 undo.callback(storages[-1].close)
             _check_one_founding(dict(zip(formats, storages, strict=True)))
             self.backup_us = max(int(storage.get_meta(LAST_BACKUP) or 0) for storage in storages)
+            self._storages = storages
             self._copies = [_copies(storages, partition) for partition in range(self.source.partitions)]
             if missing := ", ".join(str(p) for p, copies in enumerate(self._copies) if not copies):
                 raise InvalidRequest(
@@ -425,6 +426,10 @@ class Restoring(Restore):
                 self._keep_one_history(partition, list(formats), storages)
             self.point = choose_restore_point(self._sources, self.source.partitions, all_events=all_events)
             self._undo = undo.pop_all()
+
+    def metadata(self, key: str) -> list[bytes]:
+        """The values of this key in the checkpoints that have it."""
+        return [value for storage in self._storages if (value := storage.get_meta(key))]
 
     def _keep_one_history(
         self, partition: int, paths: Sequence[Path], storages: Sequence[RocksStorage]

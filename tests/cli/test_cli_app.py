@@ -13,10 +13,11 @@ from pathlib import Path
 import click
 import pytest
 
-from allsource.cli import app, atomic_file, main
+from allsource.cli import app, main
 from allsource.cli.events.basic import events_of_lines
 from allsource.cli.targets import DEFAULT_CONFIG, find_target
 from allsource.config.load import load_settings
+from allsource.storage.files import atomic
 from allsource.storage.model.errors import InvalidRequest, NoMajority
 from tests.support.small_disks import SmallDisks
 
@@ -372,9 +373,9 @@ def test_a_full_disk_is_reported_with_the_file(
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    failing.setattr(atomic_file, "fsync", full)
+    failing.setattr(atomic, "fsync", full)
     with pytest.raises(OSError, match="users") as failure:
-        atomic_file.put(atomic_file.NewFile(tmp_path / "users.yaml", b"", 0o600))
+        atomic.put(atomic.NewFile(tmp_path / "users.yaml", b"", 0o600))
     fails_with(failing, failure.value)
     assert app.run(["status"]) == 1
     assert all(map(capsys.readouterr().err.__contains__, (str(tmp_path / "users.yaml"), "free")))

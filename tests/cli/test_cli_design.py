@@ -298,7 +298,7 @@ def test_a_command_names_the_store_before_it_changes_it(path, monkeypatch, capsy
     assert "hunter2" not in err
 
 
-@pytest.mark.parametrize("line", ["cluster status", "users remove ada"])
+@pytest.mark.parametrize("line", ["cluster status", "users check"])
 @pytest.mark.usefixtures("beside_production")
 def test_only_a_default_file_of_another_cluster_is_refused(line, monkeypatch, capsys) -> None:
     with pytest.raises(click.UsageError, match="ALLSOURCE_NODE"):

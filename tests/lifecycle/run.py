@@ -26,6 +26,7 @@ from tests.lifecycle import (  # noqa: F401 (they add to `STEPS`)
     schedule_steps,
     snapshot_steps,
     undo_steps,
+    user_steps,
 )
 from tests.lifecycle.machines import Clocks, InProcess, Processes
 from tests.lifecycle.standalone import new_standalone

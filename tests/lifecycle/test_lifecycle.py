@@ -11,7 +11,7 @@ EVERY_STEP = parse("""
     append_everywhere(); start_member('ledger', 'payments'); start_member('search', 'logs');
     append_with_timer('order-2', True);
     set_timer('order-1', 0.5); set_timer('order-2', 1.5); set_timer('log-1', 1.5);
-    use_quota(False); use_quota(True); widen_filter('search'); subscribe('several');
+    replace_user(); use_quota(False); use_quota(True); widen_filter('search'); subscribe('several');
     take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');
     command('order-1', 'first'); wait_for_group('ledger');
     load_states('order-1', 2); remove_snapshots(0, 'erase'); load_states('log-1', 2);
@@ -26,13 +26,15 @@ EVERY_STEP = parse("""
     set_timer('order-1', 0.5);
     empty_disk(0); replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
     import_undelete(); import_csv(); rebuild_table('ledger'); relay_outbox(True);
-    break_clock(0, -86400); kill_node(1); append_batch(); subscribe('ordered');
-    scavenge(); fix_clock(); restart_node();
+    break_clock(0, -86400); kill_node(1); replace_user(); append_batch();
+    subscribe('ordered');
+    scavenge(); fix_clock(); restart_node(); check_users();
     toggle_cordon(1); pause_a_move(); toggle_cordon(1); relieve_machine(); lose_node(2);
     measure_namespaces();
     purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
-    measure_namespaces(); relay_outbox(False); stop_member('search', True); subscribe('ordered');
+    check_users(); measure_namespaces(); relay_outbox(False);
+    stop_member('search', True); subscribe('ordered');
     resume_policies(); delete_group('search'); move_partitions(1); migrate(); subscribe('orders');
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); run_schedule();

@@ -82,6 +82,8 @@ class World:
         """How often each situation of interest has occurred."""
         self.clusters: list[Cluster] = []
         self._patience = patience
+        self.tokens: dict[str, str] = {}
+        """The users that steps have added. All but the last have been removed."""
 
     def new_cluster(self, *, on_rocksdb: bool = False) -> Cluster:
         directory = self.directory / f"cluster-{len(self.clusters) + 1}"

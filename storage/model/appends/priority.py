@@ -16,6 +16,7 @@ from allsource.storage.model.partition import (
     GROUPS,
     POLICY_STREAM,
     RECEIPT_MARKS,
+    USERS_STREAM,
 )
 
 
@@ -49,7 +50,7 @@ def _records_label_erasure(request: AppendRequest) -> bool:
 
 
 def _of_stream(stream: str) -> Priority:
-    if stream == CONTROL_STREAM:
+    if stream in (CONTROL_STREAM, USERS_STREAM):
         return Priority.CLUSTER_MAP
     if stream == POLICY_STREAM or stream.startswith(DELETIONS):
         return Priority.MEMBERSHIP

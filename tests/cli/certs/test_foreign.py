@@ -9,8 +9,8 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.certs.files import PUBLIC_MODE, certificates_pem, write_pair
+from allsource.storage.files.atomic import NewFile, put
 from tests.cli.certs.conftest import TLS, Cluster
 
 NOW = datetime.now(UTC)

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from allsource.cli import atomic_file as put
 from allsource.cli.certs.files import read_certificates, read_key
 from allsource.cli.certs.issue import hosts_in, uris_in
 from allsource.config.load import load_settings
+from allsource.storage.files import atomic as put
 from tests.cli.certs.conftest import HEAD, TLS, Cluster
 
 AUTHORITIES = {"authority/shop/nodes.key", "authority/shop/clients.key"}

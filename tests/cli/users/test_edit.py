@@ -47,7 +47,7 @@ def round_trips(changed: UsersDocument) -> bool:
 def tokens(name: str, *listed: str) -> Callable[[UsersDocument], UsersDocument]:
     def change(before: UsersDocument) -> UsersDocument:
         user = next(one for one in before.users if one.name == name)
-        return before.with_tokens(user, tuple(one.removeprefix("sha256:") for one in listed))
+        return before.with_tokens(user, dict.fromkeys(one.removeprefix("sha256:") for one in listed))
 
     return change
 

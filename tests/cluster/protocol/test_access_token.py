@@ -42,6 +42,9 @@ class FakeUsers:
     def is_certified(self, user: str) -> bool:
         return user == "billing"
 
+    def is_confirmed(self) -> bool:
+        return True
+
 
 def acceptor_with_users(**changes: Any) -> AcceptorConfig:
     return acceptor(users=FakeUsers(), **changes)

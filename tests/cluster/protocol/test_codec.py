@@ -437,7 +437,14 @@ def test_peer_messages_may_have_more_fields_in_a_later_version() -> None:
     echo, reply = Echo(7), AppendReply(1, 2, True, 3, 0)
     frame = unpack(packed(Kind.MESSAGES, [9, 7, "new"], [4, 1, 2, True, 3, 0, 0, 0, {"new": 1}, 5]))
     assert decode_messages(frame) == [echo, reply]
-    beat = Heartbeat(5, [GroupStatus(0, 1, "n1", 2)], map_version=3, file_system_id="a", namespaces=b"a")
+    beat = Heartbeat(
+        5,
+        [GroupStatus(0, 1, "n1", 2)],
+        map_version=3,
+        file_system_id="a",
+        namespaces=b"a",
+        users_revision=1,
+    )
     listed = unpack(encode_beat(beat))
     listed[2][0].append("new")
     assert decode_beat([*listed, "new"]) == beat

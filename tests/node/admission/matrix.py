@@ -370,6 +370,8 @@ ROUTES = [
     Route("POST /v1/cluster/cordon", "/v1/cluster/cordon", ADMIN, {}),
     Route("POST /v1/cluster/uncordon", "/v1/cluster/uncordon", ADMIN, {}),
     Route("POST /v1/cluster/found", "/v1/cluster/found", ADMIN, {}),
+    Route("GET /v1/cluster/users", "/v1/cluster/users", ADMIN),
+    Route("POST /v1/cluster/users", "/v1/cluster/users", ADMIN, {}),
     Route("POST /v1/cluster/join", "/v1/cluster/join", ADMIN, {}),
     Route("POST /v1/backup/cut", "/v1/backup/cut", ADMIN, {"hold": False}),
     Route("GET /v1/backup/logs/{partition}", "/v1/backup/logs/1", ADMIN),

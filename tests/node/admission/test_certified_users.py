@@ -10,7 +10,6 @@ import aiohttp
 import click
 import pytest
 
-from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
 from allsource.cli.targets import TlsFiles, find_target
 from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, tls_context
@@ -23,6 +22,7 @@ from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.http_servers import Servers
 from tests.support.nodes import DEADLINE_S, Nodes, settings_in
+from tests.support.user_cluster import in_thread
 from tests.waiting import until
 
 ORDERS = [grant("read", "append", streams="order-*")]
@@ -137,12 +137,12 @@ async def test_the_certificate_of_a_removed_user_stays_revoked(tmp_path: Path) -
         auth={"users_file": "users.yaml"},
     )
 
-    def allsource(group: str, command: str, *words: str) -> int:
-        return run([group, command, str(config), *words])
+    async def allsource(group: str, command: str, *words: str) -> int:
+        return (await in_thread(group, command, config, *words))[0]
 
-    def certify(name: str) -> ssl.SSLContext:
-        assert allsource("users", "add", name, "--role", "read", "--certificate") == 0
-        assert allsource("certs", "client", name, "--out", str(tmp_path)) == 0
+    async def certify(name: str) -> ssl.SSLContext:
+        assert await allsource("users", "add", name, "--role", "read", "--certificate") == 0
+        assert await allsource("certs", "client", name, "--out", str(tmp_path)) == 0
         return tls_context(tmp_path / "nodes.pem", tmp_path / f"{name}.pem", tmp_path / f"{name}.key")
 
     async def is_accepted(tls: ssl.SSLContext) -> bool:
@@ -157,27 +157,27 @@ async def test_the_certificate_of_a_removed_user_stays_revoked(tmp_path: Path) -
             assert me["error"] == "unauthorized"
         return response.ok
 
-    assert allsource("certs", "init") == 0
-    issued, nodes = certify("ada"), Nodes(load_settings(config))
+    assert await allsource("certs", "init") == 0
+    issued, nodes = await certify("ada"), Nodes(load_settings(config))
     (entry,), path = nodes.settings.nodes, tmp_path / "users.yaml"
     await nodes.start()
     try:
         parts = nodes.running["n1"].parts
         await until(lambda: not parts.participation.waits_for())
         assert await is_accepted(issued)
-        assert allsource("users", "remove", "ada") == 0
-        assert allsource("users", "add", "ada") == allsource("users", "remove", "ada") == 0
-        assert allsource("users", "add", "ada", "--certificate") == 2
+        assert await allsource("users", "remove", "ada") == 0
+        assert await allsource("users", "add", "ada") == await allsource("users", "remove", "ada") == 0
+        assert await allsource("users", "add", "ada", "--certificate") == 2
         by_hand: list[Fault] = []
         users_in(path.read_text() + "- {name: ada, certificate: true}\n", by_hand)
         assert [fault.key for fault in by_hand] == ["users[0].name"]
-        renamed = certify("ada-2")
+        renamed = await certify("ada-2")
         parts.users.reload_now()
         await until(lambda: parts.users.now.digest == read_users(path).digest)
         assert (await is_accepted(issued), await is_accepted(renamed)) == (False, True)
 
         path.write_text("[]")  # a removal by hand
         for name in ("ada", "ada-2"):
-            assert allsource("users", "add", name, "--certificate") == 2
+            assert await allsource("users", "add", name, "--certificate") == 2
     finally:
         await nodes.stop()

@@ -90,12 +90,12 @@ async def test_an_unreadable_file_is_reloaded_once_it_is_readable(
 
     write_users(file, {"name": "billing"})
     with monkeypatch.context() as patch:
-        patch.setattr(module, "read_users", refused)
+        patch.setattr(module, "read_users_file", refused)
         with pytest.raises(ConfigFault, match="Permission denied"):
             watcher._read_if_changed()
     assert watcher._read_if_changed() is None, "told once"
     os.chmod(file, 0o600)
-    assert [user.name for user in watcher._read_if_changed() or ()] == ["billing"]
+    assert [user.name for user in watcher._read_if_changed().users] == ["billing"]
 
 
 async def test_a_requested_reload_logs_its_result(

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.backup.stores import Directory
+from allsource.storage.files.atomic import NewFile, put
 from allsource.storage.files.directory import claim_existing, claim_to_restore, restored
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.support.rocksdb import open_rocks

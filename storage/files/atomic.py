@@ -3,6 +3,7 @@
 import contextlib
 import os
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,10 +19,10 @@ class NewFile(NamedTuple):
     mode: int
 
 
-def put(*files: NewFile) -> None:
+def put(*files: NewFile, check: Callable[[], None] = lambda: None) -> None:
     """Create or replace each file atomically. All are written before the first is renamed into place. A
-    replaced file keeps its owner, and root gives a new one to the owner of its directory. Raises
-    `OSError`."""
+    replaced file keeps its owner, and root gives a new one to the owner of its directory. `check` can
+    raise at the last moment. Raises `OSError`."""
     written: list[str] = []
     try:
         for file in files:
@@ -29,6 +30,7 @@ def put(*files: NewFile) -> None:
             descriptor, name = tempfile.mkstemp(prefix=f".{file.path.name}.", dir=file.path.parent)
             written.append(name)  # still empty, with mode 0600
             _fill(descriptor, name, file)
+        check()
         for name, file in zip(written, files, strict=True):
             os.replace(name, file.path)
     except OSError as error:

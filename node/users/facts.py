@@ -1,0 +1,141 @@
+"""A users file as a set of independent *facts*, so that two changes of one user can be merged.
+
+A fact is a user, a token, a certificate, one role on some names, a limit, a namespace, a prefix, a quota,
+or a name whose certificates are revoked. Order, layout and comments are no facts.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from allsource.config.document import ConfigFault, Fault
+from allsource.node.admission.file import users_in
+from allsource.node.admission.users import REVOKED, Users, revoked_in
+from allsource.node.admission.writing import in_yaml, namespace_in_file, user_in_file
+from allsource.storage.model.times import as_microseconds, read_time, rfc3339
+
+REVISION = "# The cluster's users as of {}. Keep this line."
+"""Says which revision a file was written from. Users files have this text, so it must not change."""
+_REVISION = re.compile(r"(\S+)".join(map(re.escape, REVISION.split("{}"))) + r"[ \t]*\r?\n?")
+
+
+class Fact(NamedTuple):
+    """The key of a fact. Its value is the text of a token, a limit or a quota, and otherwise empty."""
+
+    entry: str
+    """`name`, `namespace` or `revoked`."""
+    owner: str
+    """The name of the user or the namespace."""
+    field: str = ""
+    """Empty for the entry itself."""
+    item: str = ""
+
+    @property
+    def gives_access(self) -> bool:
+        """Whether somebody may do more with this fact than without it."""
+        return self.entry != "revoked" and self.field not in ("limits", "bytes")
+
+    @property
+    def digest(self) -> int:
+        """A short and stable name."""
+        return _digest(self)
+
+
+type Facts = dict[Fact, str]
+
+
+class UsersText:
+    """A valid users file."""
+
+    def __init__(self, text: str, users: Users | None = None) -> None:
+        """Parses the text, unless its `users` are given. Raises `ConfigFault`."""
+        faults: list[Fault] = []
+        self.text = text
+        self.users = users_in(text, faults) if users is None else users
+        if faults:
+            raise ConfigFault(Path("the cluster's users"), faults)
+
+    @cached_property
+    def revision(self) -> int:
+        """The revision that the file was written from, whatever was edited since; 0 if it names none."""
+        with suppress(ValueError):
+            if line := _REVISION.search(self.text):
+                return max(0, as_microseconds(read_time(line[1])))
+        return 0
+
+    @cached_property
+    def facts(self) -> Facts:
+        """Its facts, in the order of the file."""
+        entries = (*map(namespace_in_file, self.users.namespaces), *map(user_in_file, self.users))
+        revoked = {Fact("revoked", name): "" for name in sorted(revoked_in(self.text))}
+        return revoked | {fact: value for entry in entries for fact, value in _facts_in(entry)}
+
+    @cached_property
+    def fingerprint(self) -> int:
+        """Equal for files with the same facts."""
+        return _digest(sorted(self.facts.items()))
+
+    def at(self, revision: int) -> str:
+        """The text with this revision in its first line."""
+        return f"{REVISION.format(rfc3339(revision))}\n{_REVISION.sub('', self.text)}"
+
+    @classmethod
+    def of(cls, facts: Facts) -> UsersText:
+        """A file with these facts, except those of an absent user or namespace. Raises `ConfigFault`."""
+        entries: dict[tuple[str, str], dict[str, Any]] = {
+            (fact.entry, fact.owner): {fact.entry: fact.owner} for fact in facts if not fact.field
+        }
+        for fact, value in facts.items():
+            if not fact.field or (entry := entries.get((fact.entry, fact.owner))) is None:
+                continue
+            if fact.field == "grants":
+                role, names = json.loads(fact.item)
+                if "namespace" not in names or ("namespace", names["namespace"]) in entries:
+                    _grant_on(names, entry.setdefault("grants", [])).append(role)
+            elif fact.field == "limits":
+                entry.setdefault("limits", {})[fact.item] = value
+            elif fact.field in ("tokens", "prefixes"):
+                entry.setdefault(fact.field, []).append(value or fact.item)
+            else:
+                entry[fact.field] = value or True
+        lines = [REVOKED.format(name) for kind, name in entries if kind == "revoked"]
+        listed = [entry for entry in entries.values() if "revoked" not in entry]
+        return cls("\n".join([*lines, in_yaml(listed), ""]))
+
+
+def _facts_in(entry: dict[str, Any]) -> Iterator[tuple[Fact, str]]:
+    kind, owner = next(iter(entry.items()))
+    yield Fact(kind, owner), ""
+    for token in entry.get("tokens", ()):
+        yield Fact(kind, owner, "tokens", token.split()[0]), token
+    for prefix in entry.get("prefixes", ()):
+        yield Fact(kind, owner, "prefixes", prefix), ""
+    for grant in entry.get("grants", ()):
+        names = {key: sorted(some) if isinstance(some, list) else some for key, some in grant.items()}
+        del names["roles"]
+        for role in grant["roles"]:
+            yield Fact(kind, owner, "grants", json.dumps([role, names])), ""
+    for name, limit in entry.get("limits", {}).items():
+        yield Fact(kind, owner, "limits", name), limit
+    if "certificate" in entry:
+        yield Fact(kind, owner, "certificate"), ""
+    if "bytes" in entry:
+        yield Fact(kind, owner, "bytes"), entry["bytes"]
+
+
+def _grant_on(names: dict[str, Any], grants: list[dict[str, Any]]) -> list[str]:
+    """The roles of the grant on these names, which is added if there is none."""
+    found = next((grant for grant in grants if grant == names | {"roles": grant["roles"]}), None)
+    if found is None:
+        grants.append(found := {"roles": [], **names})
+    roles: list[str] = found["roles"]
+    return roles
+
+
+def _digest(value: object) -> int:
+    return int.from_bytes(hashlib.sha256(json.dumps(value).encode()).digest()[:6])
