@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -53,3 +54,10 @@ def load_dump(postgres_server, tmp_path) -> Iterator[Callable]:
     yield load
     for database in created:
         postgres_server.psql(f"DROP DATABASE {database} WITH (FORCE)")
+
+
+@pytest.fixture
+def keeping_superseded_snapshots():
+    """For a comparison with all that a release has stored, which rule 161 would change at any moment."""
+    with patch("allsource.storage.upkeep.superseded_snapshots.source_of", return_value=None):
+        yield

@@ -80,6 +80,7 @@ async def test_an_export_is_imported_whole(commit, tmp_path):
 
 
 @pytest.mark.parametrize("commit", WITH_COMMANDS)
+@pytest.mark.usefixtures("keeping_superseded_snapshots")
 async def test_a_backup_keeps_labels_timers_and_snapshots(commit, tmp_path):
     recorded = json.loads(unpack(commit, "node-commands.json", tmp_path).read_text())
     async with restored(unpack_copy(commit, "node-commands", tmp_path), tmp_path) as client:
@@ -87,6 +88,7 @@ async def test_a_backup_keeps_labels_timers_and_snapshots(commit, tmp_path):
 
 
 @pytest.mark.parametrize("commit", WITH_COMMANDS)
+@pytest.mark.usefixtures("keeping_superseded_snapshots")
 async def test_an_export_keeps_labels_timers_and_snapshots(commit, tmp_path):
     def comparable(contents):
         """Without the positions of events."""
@@ -100,6 +102,7 @@ async def test_an_export_keeps_labels_timers_and_snapshots(commit, tmp_path):
         assert comparable(await bank.contents(client)) == comparable(recorded["contents"])
 
 
+@pytest.mark.usefixtures("keeping_superseded_snapshots")
 async def test_the_previous_release_takes_a_backup_and_an_export_of_this_one(tmp_path):
     previous, backup, export = build_of(PREVIOUS), tmp_path / "backup", tmp_path / "all.jsonl"
     config = config_with_users(unpack(PREVIOUS, "node-commands", tmp_path))

@@ -108,6 +108,7 @@ async def check_that_snapshots_are_events(store, recorded, users):
         ] == [("Snapshot", {"balance": 15}, 4), ("Snapshot", {"balance": TOTAL}, VERSION)]
 
 
+@pytest.mark.usefixtures("keeping_superseded_snapshots")
 async def test_the_store_opens_whole_with_its_contexts_and_snapshots(released, place):
     """The checks share a store, because none changes what a later one reads."""
     store, recorded, users = released
@@ -144,6 +145,18 @@ async def test_an_erasure_deletes_the_snapshots_of_the_release(released, monkeyp
                 await asyncio.sleep(0.05)
 
 
+async def test_a_new_snapshot_supersedes_those_of_the_release(released):
+    store, _, users = released
+    for stream, user in users.items():
+        accounts = bank.aggregate(user)
+        await accounts.update(stream, lambda account: bank.Booked(1), key="a new key")
+        await accounts.take(stream)
+        async with asyncio.timeout(DEADLINE_S):
+            while len(await bank.events_of(store, accounts.stream_of(stream))) > 1:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        assert await accounts.load(stream) == (bank.Account(TOTAL + 1), VERSION + 1)
+
+
 async def test_a_command_with_a_stored_key_is_a_duplicate(released):
     store, recorded, users = released
     before = await without_snapshots(store)
@@ -155,6 +168,7 @@ async def test_a_command_with_a_stored_key_is_a_duplicate(released):
 
 
 @each_release
+@pytest.mark.usefixtures("keeping_superseded_snapshots")
 async def test_a_handler_with_causation_repeats_nothing_that_the_release_stored(commit, tmp_path):
     recorded = recorded_in(commit, "node-commands", tmp_path)
     async with node_of(commit, tmp_path) as (store, address, secret):

@@ -8,6 +8,7 @@ import pytest
 
 from allsource import EventIdConflict, NewEvent
 from allsource.cli.control.cluster import write_config
+from allsource.storage.model.cleanup.namespace_sizes import LABEL_BYTES
 from tests.releases.builds import WITH_NAMESPACES
 from tests.releases.stores import CLUSTERS, SETTINGS, config_with_namespace, outcome_of, running, unpack
 from tests.waiting import DEADLINE_S
@@ -21,7 +22,12 @@ async def test_the_size_the_receipt_the_own_ids_and_the_labels_of_timers_are_kep
     async with running(config) as (_, client), asyncio.timeout(DEADLINE_S):
         while (shop := (await client.cluster())["namespaces"][0])["counting"]:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-        assert shop["size_bytes"] == recorded["size_bytes"]
+        labels = [label async for event in client.scan(prefix="shop-") for label in event.labels]
+        assert labels
+        # 0.13 did not count them. Each event has a given id, and so is a part with labels.
+        assert shop["size_bytes"] == recorded["size_bytes"] + sum(
+            LABEL_BYTES + len(each) for each in labels
+        )
         receipt = await client.erasure_receipt(recorded["erasure"]["receipt"]["id"])
         assert [copy.kind for copy in receipt.copies if copy.problem] == ["checkpoint"]
         timers = [(timer.stream, timer.labels) async for timer in client.scan_timers()]
