@@ -20,6 +20,8 @@ from allsource.cluster.membership.health import why_silent
 from allsource.cluster.protocol.group_reads import GroupReads
 from allsource.cluster.protocol.requests import (
     AppendResult,
+    HiddenGroups,
+    ReadHiddenGroups,
     ReadMark,
     ReadReceipt,
     ReadStream,
@@ -30,10 +32,10 @@ from allsource.cluster.sockets.http import why_no_response
 from allsource.cluster.sockets.long_requests import while_alive
 from allsource.common.receipts.deleted_labels import is_confirmation
 from allsource.common.receipts.issuing import issue
-from allsource.common.receipts.read_models import Audience
 from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.users import User, Users
 from allsource.node.checkpoints import ScavengeControl
+from allsource.node.namespaces.groups import audience_of, hidden_groups
 from allsource.node.namespaces.receipts import new_receipt, stored_receipt
 from allsource.node.peer_requests import PeerRequests
 from allsource.node.reconcile.reconciler import NEWEST, map_in
@@ -84,8 +86,8 @@ class _NoReport(Exception):
 
 
 class ErasureReceipts:
-    """Serves `ReadReceipt`. `member` returns None until the node has joined its cluster. `describe`
-    returns its status."""
+    """Serves `ReadReceipt`, and `ReadHiddenGroups`, which needs the same reads. `member` returns None
+    until the node has joined its cluster. `describe` returns its status."""
 
     def __init__(
         self,
@@ -113,7 +115,9 @@ class ErasureReceipts:
         self._refusals: dict[str, dict[str, _NoReport]] = {}
         """By `within` and node, why the last such request has failed."""
 
-    def submit(self, user: User, request: ReadReceipt, timeout_ms: int, reply: Reply) -> None:
+    def submit(
+        self, user: User, request: ReadReceipt | ReadHiddenGroups, timeout_ms: int, reply: Reply
+    ) -> None:
         """Call `reply` once, within the timeout."""
         self._keep(asyncio.create_task(self._respond(user, request, timeout_ms / 1000, reply)))
 
@@ -128,21 +132,28 @@ class ErasureReceipts:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _respond(self, user: User, request: ReadReceipt, timeout_s: float, reply: Reply) -> None:
-        outcome: ErasureReceipt | AllsourceError
+    async def _respond(
+        self, user: User, request: ReadReceipt | ReadHiddenGroups, timeout_s: float, reply: Reply
+    ) -> None:
+        outcome: ErasureReceipt | HiddenGroups | AllsourceError
         try:
             async with asyncio.timeout(timeout_s):
-                outcome = await self._issue(user, request, timeout_s)
+                reads = GroupReads(self._ask, self._serving().placement.reconciler.map.partitions)
+                if isinstance(request, ReadReceipt):
+                    outcome = await self._issue(reads, user, request, timeout_s)
+                else:
+                    outcome = await hidden_groups(reads, user, self._users())
         except TimeoutError:
-            outcome = Overloaded("the receipt was not ready within the timeout; ask again, or allow more")
+            outcome = Overloaded("the response was not ready within the timeout; ask again, or allow more")
         except AllsourceError as error:
             outcome = error
         except Exception as error:
             outcome = self._on_fault(error)
         reply(outcome)
 
-    async def _issue(self, user: User, request: ReadReceipt, timeout_s: float) -> ErasureReceipt:
-        reads = GroupReads(self._ask, self._serving().placement.reconciler.map.partitions)
+    async def _issue(
+        self, reads: GroupReads, user: User, request: ReadReceipt, timeout_s: float
+    ) -> ErasureReceipt:
         covered = ReceiptId.parse(request.receipt_id) if request.receipt_id else None
         scope, barrier_us = _asked_scope(user, request.prefixes, self._users()), 0
         if scope is not None and covered is None and await self._are_all_upgraded(timeout_s):
@@ -347,24 +358,6 @@ def _asked_scope(user: User, prefixes: tuple[str, ...], users: Users) -> Erasure
         each for each in users.namespaces if all(one.startswith(prefixes) for one in each.stream_prefixes)
     ]
     return ErasureScope(tuple(sorted(each.name for each in owned)), (), prefixes)
-
-
-def audience_of(user: User, scope: ErasureScope, users: Users) -> Audience:
-    """Which groups concern the scope, and which of them the user may not know by name."""
-    readers = [each.rights.consume for each in users if scope.overlaps(each.rights.read_streams.beginnings)]
-
-    def is_foreign(group: str) -> bool:
-        owner = users.namespaces.owning(group)
-        return not (owner is None or owner.name in scope.namespaces)
-
-    def is_hidden(group: str) -> bool:
-        return user.is_in_namespace and is_foreign(group) and not user.rights.consume.covers(group)
-
-    return Audience(
-        scope,
-        is_hidden,
-        lambda group: not is_foreign(group) or any(each.covers(group) for each in readers),
-    )
 
 
 def _solve(node: str) -> str:

@@ -228,7 +228,7 @@ def test_export_and_import(teams, tmp_path, capsys):
         target.user = "bank"
         target.load("--new-times", status=1)
     teams.db.delete("{shop-3}/cart")
-    teams.load("--undelete", "--new-times", "--handle-again", "*")  # others' groups are hidden
+    teams.load("--undelete", "--new-times")
     assert teams.data("{shop-3}/cart") == {3: 1, 4: 2}
 
 

@@ -20,10 +20,12 @@ from allsource.cluster.protocol.requests import (
     FindEvents,
     FoundPage,
     GroupHeartbeat,
+    HiddenGroups,
     ListStreams,
     MarkState,
     MemberShare,
     PartitionPage,
+    ReadHiddenGroups,
     ReadMark,
     ReadPartition,
     ReadReceipt,
@@ -88,9 +90,12 @@ class ToyStore:
                 return self.read_stats(request)
             case GroupHeartbeat():
                 return MemberShare(request.group, False, 0, (), ())
-            case DescribeCluster() | ReadReceipt():
-                is_status = isinstance(request, DescribeCluster)
-                return ClusterView(self.view) if is_status else ErasureReceipt("0-0-000000", (), ())
+            case DescribeCluster() | ReadReceipt() | ReadHiddenGroups():
+                results: dict[type, Result] = {
+                    ReadReceipt: ErasureReceipt("0-0-000000", (), ()),
+                    ReadHiddenGroups: HiddenGroups(()),
+                }
+                return results.get(type(request)) or ClusterView(self.view)
 
     def append(self, request: AppendRequest) -> AppendResult:
         partition = partition_of_append(request, self.partitions)

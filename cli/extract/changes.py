@@ -67,9 +67,15 @@ class Changes:
 
     async def erased_by_label(self, has_labels: Callable[[ExtractedStream], bool]) -> set[str]:
         """The streams that an erasure by label since the extraction may concern."""
-        if await Erasures(self._cluster).last_by_label_us() == self._named_until_us:
-            return set()
-        return {name for name, stream in self._streams.items() if has_labels(stream)}
+        erasures, found = Erasures(self._cluster), set[str]()
+
+        async def examine(name: str) -> None:
+            if await erasures.last_by_label_us(name) > self._named_until_us:
+                found.add(name)
+
+        if await erasures.last_by_label_us() > self._named_until_us:
+            await for_each([name for name, stream in self._streams.items() if has_labels(stream)], examine)
+        return found
 
     async def erased(self, has_labels: Callable[[ExtractedStream], bool]) -> set[str]:
         """The streams that an erasure since the extraction may concern."""

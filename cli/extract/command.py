@@ -211,7 +211,11 @@ class _Extraction:
                 await _check_readable(client, self._request.prefixes)
                 await warn_of_left_out(client, self._request.prefixes, self._request.deleted_streams)
             # So does this. The import's check would take an unreadable erasure for none.
-            erased_us = await Erasures(Destination(client, count)).last_by_label_us()
+            erasures, names = (
+                Erasures(Destination(client, count)),
+                [stream] if stream else self._request.prefixes,
+            )
+            erased_us = max([await erasures.last_by_label_us(name) for name in names])
             self._seen = Extraction(identity, erased_us, self._request.unverified)
             if self._request.label_sets:
                 self._named = NamedErasures(self._request.label_sets, erased_us)

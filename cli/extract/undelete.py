@@ -194,7 +194,8 @@ async def _named_erasures(
     """The files account for the erasures before the extraction, and `label_sets` for those until now."""
     if not label_sets:
         return NamedErasures(until_us=extraction.label_erasure_us)
-    if (erased_us := await Erasures(cluster).last_by_label_us()) == extraction.label_erasure_us:
+    erased_us = await Erasures(cluster).last_by_label_us()
+    if not await Changes(cluster, extraction, extraction.label_erasure_us).erased_by_label(lambda _: True):
         # The option would also erase the events that were appended after an earlier erasure.
         raise InvalidRequest(
             "no erasure by label has followed the extraction, so leave out --erased-label. Only `extract`"

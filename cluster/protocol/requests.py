@@ -118,6 +118,29 @@ class ReadReceipt(NamedTuple):
 
 
 @dataclass(slots=True, frozen=True)
+class ReadHiddenGroups:
+    """List the groups that may follow a namespace's streams, but are hidden from its user (rule 162)."""
+
+
+class HiddenGroup(NamedTuple):
+    """As much of a group as tells whether it has handled an event in the user's streams."""
+
+    name: str
+    """Empty for another namespace's."""
+    prefixes: tuple[str, ...]
+    types: tuple[str, ...]
+    not_types: tuple[str, ...]
+    positions: tuple[Natural, ...]
+    """By partition."""
+
+
+class HiddenGroups(NamedTuple):
+    """The result of `ReadHiddenGroups`."""
+
+    groups: tuple[HiddenGroup, ...]
+
+
+@dataclass(slots=True, frozen=True)
 class PassOn:
     """Asks a peer to relay a request to the leader, which the sender cannot reach.
 
@@ -153,7 +176,7 @@ class ReadRows(NamedTuple):
     cursor: bytes
 
 
-StoreRequest = DescribeCluster | Ping | ReadReceipt
+StoreRequest = DescribeCluster | Ping | ReadReceipt | ReadHiddenGroups
 """The requests of clients that concern no partition."""
 Request = AppendRequest | ReadRequest | StoreRequest | PassOn | OnBehalf | OfferRows | ReadRows
 
@@ -251,4 +274,5 @@ Result = (
     | RowsOffer
     | RowsPage
     | ErasureReceipt
+    | HiddenGroups
 )

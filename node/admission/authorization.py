@@ -26,6 +26,7 @@ from allsource.cluster.protocol.requests import (
     PassOn,
     Ping,
     ReadDeleted,
+    ReadHiddenGroups,
     ReadLag,
     ReadMark,
     ReadPartition,
@@ -403,6 +404,11 @@ def _read_receipt(rights: Rights, request: ReadReceipt) -> MissingGrant | None:
     return None if "delete" in rights.roles else MissingGrant("delete")
 
 
+def _read_hidden_groups(rights: Rights, request: ReadHiddenGroups) -> MissingGrant | None:
+    """It is for a user who may append only within namespaces, and concerns only those."""
+    return None if "append" in rights.roles - rights.plain_roles else MissingGrant("consume", "all groups")
+
+
 def _allow_any_user(rights: Rights, request: DescribeCluster | Ping) -> MissingGrant | None:
     """Allow what every client needs for routing. `redaction` removes the privileged parts."""
     return None
@@ -426,6 +432,7 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     DescribeCluster: _allow_any_user,
     Ping: _allow_any_user,
     ReadReceipt: _read_receipt,
+    ReadHiddenGroups: _read_hidden_groups,
     PassOn: _for_nodes,
     OnBehalf: _for_nodes,
     OfferRows: _read_rows,

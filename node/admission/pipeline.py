@@ -24,6 +24,7 @@ from allsource.cluster.protocol.requests import (
     FindEvents,
     ListStreams,
     Ping,
+    ReadHiddenGroups,
     ReadMark,
     ReadReceipt,
     Request,
@@ -63,8 +64,8 @@ class PortService(Protocol):
 
 class Admission:
     """The users' windows and accounts on this node. `now_us` is a monotonic clock. `refused` is called for
-    each rejected request. `receipts` serves `ReadReceipt` in place of the service. `check_users` raises
-    if the node may have missed a change of the users. The defaults limit no one."""
+    each rejected request. `receipts` serves `ReadReceipt` and `ReadHiddenGroups` in place of the service.
+    `check_users` raises if the node may have missed a change of the users. The defaults limit no one."""
 
     def __init__(
         self,
@@ -74,7 +75,7 @@ class Admission:
         refused: Callable[[AllsourceError], None] = lambda error: None,
         audit: Audit | None = None,
         sampler: RequestSampler | None = None,
-        receipts: Callable[[User, ReadReceipt, int, Reply], None] | None = None,
+        receipts: Callable[[User, ReadReceipt | ReadHiddenGroups, int, Reply], None] | None = None,
         *,
         check_users: Callable[[], None] = lambda: None,
         on_fault: OnFault = not_expected,
@@ -131,7 +132,9 @@ class Admission:
             self._tasks.add(task := asyncio.create_task(serving))
             task.add_done_callback(self._tasks.discard)
             return
-        if type(request) is ReadReceipt and self._receipts is not None:
+        if (
+            type(request) is ReadReceipt or type(request) is ReadHiddenGroups
+        ) and self._receipts is not None:
             self._receipts(user, request, timeout_ms, reply)
             return
         try:

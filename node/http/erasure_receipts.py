@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from allsource.cluster.protocol.requests import ErasureReceipt, ReadReceipt
 from allsource.node.http.bodies import read_body
+from allsource.node.http.labels import LimitingPrefixes, prefixes_in
 from allsource.node.http.operations import APPENDS, NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query
 from allsource.node.http.responses import respond
@@ -51,6 +52,7 @@ class CompleteErasures(msgspec.Struct, forbid_unknown_fields=True):
     destroyed: Annotated[
         list[str], Meta(description="The copies that no longer exist, as the receipt's steps name them.")
     ] = []
+    prefixes: LimitingPrefixes | msgspec.UnsetType = msgspec.UNSET
 
 
 class ErasureReceiptRoutes(ServiceRoutes):
@@ -76,7 +78,9 @@ class ErasureReceiptRoutes(ServiceRoutes):
         if request.body_exists:
             body = (await read_body(request, BODY_BYTES_MAX)).decoded(CompleteErasures)
         receipt_id = "" if body.id is msgspec.UNSET else str(ReceiptId.parse(body.id))
-        return await self._respond(request, ReadReceipt(receipt_id, True, tuple(body.destroyed)))
+        return await self._respond(
+            request, ReadReceipt(receipt_id, True, tuple(body.destroyed), prefixes_in(body.prefixes))
+        )
 
     @Operation(
         "GET /v1/erasures/receipt",

@@ -66,6 +66,7 @@ from allsource.storage.model.reads.finding import (
     MergedFind,
     Search,
 )
+from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX, limiting_prefixes
 from allsource.storage.model.timers import PendingTimer
 
 ROUNDS_MAX = 32
@@ -93,11 +94,25 @@ class FoundEvents(TypedDict):
     events: list[shapes.StoredEvent]
 
 
+LimitingPrefixes = Annotated[
+    list[Annotated[str, Meta(extra_json_schema=schemas.SELECTING_PREFIX)]],
+    Meta(
+        min_length=1, max_length=PREFIXES_MAX, description="Only the streams that begin with one of these."
+    ),
+]
+
+
+def prefixes_in(given: list[str] | msgspec.UnsetType) -> tuple[str, ...]:
+    """The checked `LimitingPrefixes` of a body; empty for all streams."""
+    return limiting_prefixes(None if given is msgspec.UNSET else given)
+
+
 class EraseByLabel(msgspec.Struct, forbid_unknown_fields=True):
     """An erasure of the events that have all the labels."""
 
     labels: Annotated[list[_Label], Meta(extra_json_schema=_LABELS)]
     dry_run: Annotated[bool, Meta(description="Only report what would be erased.")] = False
+    prefixes: LimitingPrefixes | msgspec.UnsetType = msgspec.UNSET
 
 
 class ErasedByLabel(TypedDict):
@@ -228,14 +243,16 @@ class LabelRoutes(ServiceRoutes):
         """
         body = await read_object(request, EraseByLabel, BODY_BYTES_MAX)
         left_ms, identity = self.timer(request), None if body.dry_run else identity_of(request)
-        search, slot = queries.find_read(body.labels), None
+        search, prefixes, slot = queries.find_read(body.labels), prefixes_in(body.prefixes), None
         user = caller_of(request).user
         if identity is not None and (user.is_superuser or user.has("delete")):  # others erase nothing
             partition, labels = identity.number("partition") % self.partitions, sorted(search.labels)
-            content = ascii(labels) + " ".join(_namespaces_of(user))
+            content = ascii(labels) + " ".join(_namespaces_of(user)) + (ascii(prefixes) if prefixes else "")
             slot = ReceiptSlot(self.own_submit(left_ms), partition, receipt_key(identity, content.encode()))
         try:
-            erased = await self._erase(request, search, left_ms, slot, dry_run=body.dry_run)
+            erased = await self._erase(
+                request, search, left_ms, slot, dry_run=body.dry_run, prefixes=prefixes
+            )
         except ErasureIncomplete as error:
             has_changed = error.details["events"] or error.details["timers"]
             await _store_receipt(slot, Outcome.RESTRICTED, has_changed=has_changed)
@@ -262,6 +279,7 @@ class LabelRoutes(ServiceRoutes):
         slot: ReceiptSlot | None,
         *,
         dry_run: bool,
+        prefixes: tuple[str, ...],
     ) -> LabelErasure:
         """Erase what the search finds, unless a copy of the request is complete. The receipt is read again
         after each page, so that a page that is newer than the receipt is never used."""
@@ -298,7 +316,7 @@ class LabelRoutes(ServiceRoutes):
             label_erasure.check_complete(
                 LabelErasure({}), may_read_all=receipt.outcome != Outcome.RESTRICTED
             )
-            return LabelErasure({}, namespaces=_namespaces_of(caller_of(request).user))
+            return LabelErasure({}, namespaces=() if prefixes else _namespaces_of(caller_of(request).user))
         return await label_erasure.erase_by_label(
             search,
             self.partitions,
@@ -308,6 +326,7 @@ class LabelRoutes(ServiceRoutes):
             set_with=set_with,
             dry_run=dry_run,
             append=append,
+            prefixes=prefixes,
         )
 
     async def _fetch(

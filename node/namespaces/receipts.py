@@ -99,7 +99,8 @@ def _digest(data: bytes) -> int:
 
 def _numbers_in(piece: bytes) -> tuple[int, int]:
     """zlib ignores the padding of the last piece."""
-    return divmod(int.from_bytes(piece.ljust(2 * _NUMBER_BYTES, b"\0")), 256**_NUMBER_BYTES)
+    piece = piece.ljust(2 * _NUMBER_BYTES, b"\0")
+    return int.from_bytes(piece[:_NUMBER_BYTES]), int.from_bytes(piece[_NUMBER_BYTES:])
 
 
 async def _newest_in(store: GroupReads, partition: int, scope: ErasureScope) -> _Newest:

@@ -9,6 +9,7 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     OfferRows,
+    ReadHiddenGroups,
     ReadMark,
     ReadReceipt,
     ReadRows,
@@ -29,7 +30,7 @@ from allsource.storage.model.errors import NoOwner
 from allsource.storage.model.partition import POLICY_STREAM
 
 _FOR_COPIES = frozenset((OfferRows, ReadRows))
-_ALWAYS_ADMITTED = frozenset((ReadReceipt, ReadMark))
+_ALWAYS_ADMITTED = frozenset((ReadReceipt, ReadHiddenGroups, ReadMark))
 
 
 class NativeHandler:

@@ -39,6 +39,7 @@ from allsource.cluster.protocol.requests import (
     Ping,
     Pong,
     ReadDeleted,
+    ReadHiddenGroups,
     ReadLag,
     ReadMark,
     ReadPartition,
@@ -97,7 +98,9 @@ SWEEP_S = 0.010
 TIMEOUT_MS_MAX = 600_000
 """Longer timeouts are reduced to this one."""
 
-_WITHOUT_PARTITION = frozenset((Ping, DescribeCluster, OnBehalf, PassOn, OfferRows, ReadRows, ReadReceipt))
+_WITHOUT_PARTITION = frozenset(
+    (Ping, DescribeCluster, OnBehalf, PassOn, OfferRows, ReadRows, ReadReceipt, ReadHiddenGroups)
+)
 
 
 class NodeInfo(NamedTuple):
@@ -491,7 +494,7 @@ def _check_wrapper(request: object, forwarded: bool) -> None:
     """Raise `InvalidRequest` unless this is a request that a peer has wrapped."""
     if isinstance(request, (OfferRows, ReadRows)):
         raise InvalidRequest("only a node can ask for a partition's rows, and only a node with RocksDB")
-    if isinstance(request, ReadReceipt):
-        raise InvalidRequest("a request for a receipt cannot be forwarded")
+    if isinstance(request, ReadReceipt | ReadHiddenGroups):
+        raise InvalidRequest("a request for a receipt or for hidden groups cannot be forwarded")
     if not forwarded:
         raise InvalidRequest("only a node can ask another node to forward a request")

@@ -60,7 +60,12 @@ class Cluster:
         tenant = listed(TENANT, [grant("append", streams="order-*", tags="shop")])
         tenant["limits"] = {"tag_bytes": QUOTA_BYTES}
         namespaces = [{"namespace": each.name, "prefixes": list(each.prefixes)} for each in NAMESPACES]
-        self._users = write_users(directory / "users.yaml", tenant, *namespaces)
+        roles = ["read", "append", "consume", "delete"]
+        teams = [
+            listed(each.name, []) | {"grants": [{"roles": roles, "namespace": each.name}]}
+            for each in NAMESPACES
+        ]
+        self._users = write_users(directory / "users.yaml", tenant, *namespaces, *teams)
         for _ in range(self.founders):
             self.add_member()
 
@@ -72,6 +77,13 @@ class Cluster:
     def target(self) -> tuple[str, object]:
         """The option that names this store in a command."""
         return "--config", self.config
+
+    def target_of(self, user: str) -> tuple[object, ...]:
+        """The options of a user who has only a token and an address."""
+        (file := self.directory / f"{user}.token").touch(0o600)
+        file.write_text(token_of(user).text)
+        node = self.members[min(self.running)]
+        return "--node", f"{node['host']}:{node['port']}", "--secret-file", file
 
     def add_member(self) -> str:
         """Add a node to the config file, and return its id."""

@@ -25,6 +25,7 @@ from tests.lifecycle import (  # noqa: F401 (they add to `STEPS`)
     repair_steps,
     schedule_steps,
     snapshot_steps,
+    team_erasure_steps,
     undo_steps,
     user_steps,
 )

@@ -41,7 +41,7 @@ EVERY_STEP = parse("""
     take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2', False, False);
     apply_to_new_machines(); undo_deletion('order-4', 'delete', False); undo_prefix('log-', True);
     erase_a_copied_event('order-1'); stop_at_a_gap('order-1'); erase_namespace('logs');
-    measure_namespaces();
+    erase_beside_an_undo(); measure_namespaces();
     load_states('order-2', 2); supersede_snapshots('order-2'); measure_waiting_bytes('log-1')
 """)
 

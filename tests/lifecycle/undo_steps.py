@@ -1,6 +1,7 @@
 """The step that follows the manual's recipe after a wrong `delete --prefix`."""
 
 import shutil
+from collections.abc import Awaitable, Callable
 
 from allsource.storage.model.times import rfc3339
 from tests.lifecycle import oracle, timers
@@ -12,6 +13,18 @@ from tests.lifecycle.world import World, require
 @step(1, prefix=("log-", "order-eu-"), is_written_again=(False, True))
 async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None:
     """Delete a prefix, erase a deleted event and a label, and bring the streams back with `extract`."""
+    await delete_and_undo(world, prefix, is_written_again)
+
+
+async def delete_and_undo(
+    world: World,
+    prefix: str,
+    is_written_again: bool,
+    team: str = "",
+    meanwhile: Callable[[], Awaitable[None]] | None = None,
+) -> None:
+    """With a `team`, its user runs `undelete`, and the operator erases no label. `meanwhile` runs while
+    the deletion waits for a backup."""
     needs_nodes(world)
     model, names = world.model, [name for name in STREAMS if name.startswith(prefix)]
     only_if(world.cluster.is_complete and not (world.wrong_clock or model.may_be_postdated))
@@ -31,25 +44,27 @@ async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None
         timers.note_removed(world, event.stream)
     if is_written_again:
         await append(world, names[0], 1)
+    if meanwhile:
+        await meanwhile()
     await oracle.check(world)
     await backup(world, full=False)
     await world.client.erase(lost[-1].stream, [lost[-1].version])
     lost[-1].erased = True
-    named = await _erase_a_label(
-        world, lost, {label for each in cancelled.values() for label in each.labels}
-    )
+    of_timers = {label for each in cancelled.values() for label in each.labels}
+    named = () if team else await _erase_a_label(world, lost, of_timers)
 
     undo = world.directory / "undo"
     extract = "extract", world.cluster.backups, "--out", undo, "--prefix", prefix, "--since", since, *named
-    if "--undelete-unverified" in (await world.run(*extract, may_fail=True)).text:
+    if "--undelete-unverified" in (text := (await world.run(*extract, may_fail=True)).text):
+        require(not (team and "--erased-label" in text), f"another team's erasure stops `extract`: {text}")
         shutil.rmtree(undo, ignore_errors=True)
         await world.run(*extract, "--undelete-unverified")
     with (undo / "timers.jsonl").open("ab") as wanted:
         wanted.write((undo / "uncertain.jsonl").read_bytes())
-    if (output := await world.run("undelete", undo, may_fail=True)).status:
+    if (output := await world.run("undelete", undo, may_fail=True, user=team)).status:
         require("--handle-again" in output.text, f"`undelete` fails: {output.text}")
         world.seen["undelete refused for a group"] += 1
-        await world.run("undelete", undo, "--handle-again", "*")
+        await world.run("undelete", undo, "--handle-again", "*", user=team)
     shutil.rmtree(undo)
 
     await _note_copies(world, lost + model.live(prefix))

@@ -109,9 +109,12 @@ class World:
         self.model.done = {name: self.groups[name].done for name in self.model.filters}
         return Moment(self.now_us(), deepcopy(self.model))
 
-    async def run(self, *words: object, may_fail: bool = False, connects: bool = True) -> Output:
+    async def run(
+        self, *words: object, may_fail: bool = False, connects: bool = True, user: str = ""
+    ) -> Output:
         """Run an `allsource` command, by default against the current cluster."""
-        target = (*self.cluster.target, "--timeout", TIMEOUT_S) if connects else ()
+        named = self.cluster.target_of(user) if user else self.cluster.target
+        target = (*named, "--timeout", TIMEOUT_S) if connects else ()
         output = await self.machines.command(*map(str, (*words, *target)))
         with (self.directory / "commands.log").open("a") as log:
             print("$ allsource", *words, f"\n{output.text}exit status {output.status}", file=log)
@@ -119,7 +122,7 @@ class World:
         require(output.status in ((0, 1, 2) if may_fail else (0,)), failed)
         return output
 
-    async def json(self, *words: object, **options: bool) -> Any:
+    async def json(self, *words: object, **options: Any) -> Any:
         return json.loads((await self.run(*words, "--json", **options)).stdout)
 
     async def heartbeats(self, count: int) -> None:

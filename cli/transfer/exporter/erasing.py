@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_format.blanking import (
     Erased,
     blank_event,
@@ -17,8 +18,8 @@ from allsource.cli.transfer.export_format.blanking import (
 from allsource.cli.transfer.export_format.lines import Header, SectionEnd, founding_digest, is_export_of
 from allsource.cli.transfer.export_format.sections import what_is_in
 from allsource.cli.transfer.records import DeletionRecord, read_records
+from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.client import Client, InvalidRequest, NotFound
-from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.deletion.label_erasures import RecordTimes
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
@@ -94,8 +95,8 @@ class ExportedErasures:
     async def holds_deleted_labels(self, client: Client, until_us: int) -> bool:
         """Whether it has a labelled event that may have been deleted before an erasure by label, and by
         this time (rule 157). Raises as `holds_erased` does."""
-        erased_us = min(until_us, (await client.read_mark(0, LABEL_ERASURE_MARK)).position)
-        if not erased_us:
+        erasures = Erasures(Destination(client, self._header.partitions))
+        if not (erased_us := min(until_us, await erasures.last_by_label_us())):
             return False
         await self._check_readable(client)
         count, first_versions = self._header.partitions, dict[str, int]()
@@ -103,10 +104,11 @@ class ExportedErasures:
             records = (await read_records(client, partition, count)).records
             times = RecordTimes((each.version, each.timestamp_us) for each in records)
             for stream, record in {each.stream: each for each in records}.items():
-                if any(
-                    times.may_be_missed(one, erased_us) for one in record.state.taken_in(record.version)
-                ):
-                    first_versions[stream] = record.state.first_version
+                taken = record.state.taken_in(record.version)
+                if any(times.may_be_missed(one, erased_us) for one in taken):
+                    own_us = min(until_us, await erasures.last_by_label_us(stream))
+                    if any(times.may_be_missed(one, own_us) for one in taken):
+                        first_versions[stream] = record.state.first_version
         if not first_versions:
             return False
         if self._end is None:

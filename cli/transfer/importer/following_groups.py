@@ -11,8 +11,9 @@ from typing import NamedTuple
 import click
 
 from allsource.cli.transfer.destination import Destination
-from allsource.client import AccessDenied, InvalidRequest
+from allsource.client import AccessDenied, InvalidRequest, UpgradeRequired
 from allsource.client.group_names import group_names
+from allsource.cluster.protocol.requests import HiddenGroups, ReadHiddenGroups
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
@@ -20,6 +21,8 @@ from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import mark_of_group
 
 ALL_GROUPS = "*"
+_FOREIGN = "/"
+"""With a number, it stands for another namespace's group, whose name is hidden. No name has a slash."""
 
 handle_again_option = click.option(
     "--handle-again",
@@ -75,6 +78,7 @@ class FollowingGroups:
                 " names, and rebuild the followers afterwards"
             )
         if names:
+            names = ["'*' (of another namespace)" if each.startswith(_FOREIGN) else each for each in names]
             raise InvalidRequest(
                 f"{pluralize(len(names), 'consumer group')} may have handled these events, and would handle"
                 f" them again under new ids: {', '.join(names)}. To accept that, pass --handle-again for"
@@ -83,13 +87,33 @@ class FollowingGroups:
 
     async def _read_filters(self) -> dict[str, GroupFilter]:
         if self._filters is None:
-            cluster, filters = self._cluster, {}
-            for name in await cluster.retrying(group_names, cluster.client):
+            cluster, filters = self._cluster, dict[str, GroupFilter]()
+            try:
+                names = await cluster.retrying(group_names, cluster.client)
+            except AccessDenied as error:
+                filters = await self._read_hidden(error)
+                names = await cluster.retrying(group_names, cluster.client, complete=False)
+            for name in names:
                 if name not in self._accepted:
                     definition = await cluster.retrying(read_definition, cluster.client, name)
                     filters[name] = definition.filter or GroupFilter()
             self._filters = filters
         return self._filters
+
+    async def _read_hidden(self, denial: AccessDenied) -> dict[str, GroupFilter]:
+        """A node tells a namespace's user about the other groups that follow its streams."""
+        try:
+            hidden = await self._cluster.fetch(ReadHiddenGroups(), HiddenGroups)
+        except UpgradeRequired:
+            raise denial from None
+        filters = {}
+        for number, group in enumerate(hidden.groups):
+            if (name := group.name or f"{_FOREIGN}{number}") not in self._accepted:
+                filters[name] = GroupFilter(
+                    types=group.types, not_types=group.not_types, prefixes=group.prefixes
+                )
+                self._positions |= {(name, p): position for p, position in enumerate(group.positions)}
+        return filters
 
     async def _has_reached(self, name: str, selected: GroupFilter, originals: Iterable[Original]) -> bool:
         cluster = self._cluster

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.stream_state.stream_marks import LAST, stream_mark
 from allsource.client import AccessDenied
+from allsource.cluster.protocol.requests import MarkState, ReadMark
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.deletion.erasure_archive import BLOCK_VERSIONS
 from allsource.storage.model.partition import partition_of
@@ -21,7 +22,7 @@ LabelSets = tuple[frozenset[str], ...]
 
 
 class NamedErasures(NamedTuple):
-    """The erasures by label that the user has named. The cluster keeps only the time of the last."""
+    """The erasures by label that the user has named. The cluster keeps only their times."""
 
     label_sets: LabelSets = ()
     until_us: int = 0
@@ -42,8 +43,10 @@ class Erasures:
         self._destination, self.named = destination, named
         self._marks: dict[tuple[str, str], int] = {}
         """The positions of the `erased` marks, by stream and suffix."""
-        self._deleted_counts: dict[int, dict[str, int]] = {}
-        """The results of `missed_by_label`, by partition and stream."""
+        self._deleted_counts: dict[tuple[int, int], dict[str, int]] = {}
+        """By partition and time, how many events of each stream were deleted by then."""
+        self._times: dict[str, int] = {}
+        """The results of `last_by_label_us`."""
         self._counting = asyncio.Lock()
 
     async def is_imported(self, stream: str, version: int) -> bool:
@@ -66,23 +69,32 @@ class Erasures:
 
     async def missed_by_label(self, stream: str) -> int:
         """An upper bound for how many of the stream's first events were already deleted at the last erasure
-        by label. It is 0 if the user has named that erasure."""
-        partition = partition_of(stream, self._destination.partitions)
-        if partition not in self._deleted_counts:
-            async with self._counting:
-                if partition not in self._deleted_counts:
-                    self._deleted_counts[partition] = await self._count_deleted(partition)
-        return self._deleted_counts[partition].get(stream, 0)
-
-    async def _count_deleted(self, partition: int) -> dict[str, int]:
+        by label that concerns it. It is 0 if the user has named that erasure."""
         with suppress(AccessDenied):  # the report still warns of undeleted events with labels
-            if (erased_us := await self.last_by_label_us()) > self.named.until_us:
-                # Scavenging may have removed the records from before the deduplication window. For an
-                # older erasure, count what was deleted when the window began.
-                until_us = max(erased_us, await self._destination.window_start_us())
-                return await self._destination.lost_until(partition, until_us)
-        return {}
+            for prefix in ("", stream):  # the first bound often saves the request for the stream
+                erased_us = await self.last_by_label_us(prefix)
+                if erased_us <= self.named.until_us or not (
+                    count := await self._deleted_by(stream, erased_us)
+                ):
+                    return 0
+            return count
+        return 0
 
-    async def last_by_label_us(self) -> int:
-        """The time of the cluster's last erasure by label, or 0. A mark in partition 0 holds it."""
-        return (await self._destination.mark(0, LABEL_ERASURE_MARK)).position
+    async def _deleted_by(self, stream: str, erased_us: int) -> int:
+        key = partition_of(stream, self._destination.partitions), erased_us
+        if key not in self._deleted_counts:
+            async with self._counting:
+                if key not in self._deleted_counts:
+                    # Scavenging may have removed the records from before the deduplication window. For an
+                    # older erasure, count what was deleted when the window began.
+                    until_us = max(erased_us, await self._destination.window_start_us())
+                    self._deleted_counts[key] = await self._destination.lost_until(key[0], until_us)
+        return self._deleted_counts[key].get(stream, 0)
+
+    async def last_by_label_us(self, prefix: str = "") -> int:
+        """The time of the last erasure by label that concerns a stream with this prefix, or 0. The user of
+        a namespace sees only those within its grants (rule 158)."""
+        if prefix not in self._times:
+            request = ReadMark(0, LABEL_ERASURE_MARK, stream=prefix)
+            self._times[prefix] = (await self._destination.fetch(request, MarkState)).position
+        return self._times[prefix]

@@ -686,6 +686,8 @@ export interface components {
              * @default false
              */
             dry_run?: boolean;
+            /** @description Only the streams that begin with one of these. */
+            prefixes?: string[];
         };
         /**
          * ErasedByLabel

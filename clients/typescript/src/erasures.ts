@@ -9,6 +9,8 @@ import type { Transport } from "./transport.js";
 export interface EraseByLabelOptions extends CallOptions {
   /** Only count the events and timers. */
   dryRun?: boolean | undefined;
+  /** Only in the streams that begin with one of these. */
+  prefixes?: string[];
 }
 
 /** What was erased, or would be in a dry run. After a retry, it counts only what was left. */
@@ -27,12 +29,14 @@ export interface LabelErasure {
 export async function eraseByLabel(transport: Transport, labels: string[], options: EraseByLabelOptions) {
   const {
     dryRun = false,
+    prefixes = [],
     signal,
     timeoutMs = transport.timeoutMs,
     ...others
   } = checkOptions("eraseByLabel", options);
   rejectUnknown("the erasure", others);
-  const params = { body: { labels, dry_run: dryRun } };
+  // A key without a value must not select all streams. The server rejects the empty list.
+  const params = { body: { labels, dry_run: dryRun, ...("prefixes" in options && { prefixes }) } };
   // Each attempt searches from the start, so the first one gets half of the time.
   const terms = { signal, timeoutMs: timeoutMs / 2, holdMs: timeoutMs / 2 };
   if (dryRun) return erasureOf(await transport.request("POST /v1/erasures", params, terms));

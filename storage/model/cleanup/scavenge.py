@@ -30,6 +30,7 @@ Each pass first *collects* the indexes of the affected entries, and then rewrite
 append within its entry.
 """
 
+from bisect import bisect_left
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import NamedTuple, Protocol
@@ -696,11 +697,34 @@ class Scavenge:
         one."""
         # All marks of a timer record are superseded together, by its stream's next timer record.
         if record_mark := stream_mark_of(name):
-            name, bound = record_mark, max(self._pruned["timers"], self._timers_cleared.get(record_mark, 0))
+            name, cleared = record_mark, self._timers_cleared.get(record_mark, 0)
+            bound = max(self._pruned["timers"], cleared)
+            if cleared < index <= bound and self._waits_for_backup(name, index, bound):
+                return False
         else:
             bound = self._expired.bound if name.startswith(DELETION_MARKS) else self._pruned["pruned"]
         newest = self._store.mark(self._partition, name, index_max=bound) if index <= bound else None
         return newest is not None and (newest.index, newest.ordinal) > (index, ordinal)
+
+    def _waits_for_backup(self, name: str, index: int, bound: int) -> bool:
+        """Whether the stream's next timer record after `index` belongs to a deletion that waits. An undo
+        needs the timers that it has cancelled, and clearing it removes them."""
+        wait = self._wait
+        if wait is None or bound <= self._clearable.bound:
+            return False
+
+        def has_moved_by(last: int) -> bool:
+            return (move := self._mark(name, last)) is not None and move.index > index
+
+        first = max(index, self._clearable.bound)
+        if has_moved_by(first) or not has_moved_by(bound):
+            return False
+        entry = self._entry(bisect_left(range(bound), True, first + 1, key=has_moved_by))
+        parts = [entry.chunks(each) for each in entry.located_parts() if each.part.stream == self._stream]
+        records = [
+            record_in(chunks[0]) for chunks in parts if chunks and entry.timestamp_us in wait.period_us
+        ]
+        return any(stream_mark(each[0].stream) == name and wait.holds(*each) for each in records)
 
     def _is_needed(self, entry: Entry, ordinal: int, record: LocatedPart) -> bool:
         """Whether exports and restores need a deletion record that is superseded (rule 114)."""

@@ -2,13 +2,15 @@
 
 import asyncio
 import json
-from contextlib import suppress
+import sqlite3
+from contextlib import closing, suppress
 from datetime import timedelta
 
-from allsource import Client, NewEvent, Timer
+from allsource import Client, NewEvent, SqliteTable, Timer
 from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
 from allsource.config.load import load_settings
+from tests.client.consuming.members import running
 from tests.node.users import listed, token_of, write_users
 from tests.support.nodes import Nodes
 from tests.waiting import DEADLINE_S
@@ -51,8 +53,8 @@ class Teams(Nodes):
     def client_of(self, user):
         return Client(self.address, secret=token_of(user).text, timeout_s=DEADLINE_S)
 
-    async def run(self, user, *words):
-        """The exit status and the output of a command. A team has only its token and an address."""
+    async def attempt(self, user, *words):
+        """The exit status and both outputs of a command. A team has only its token and an address."""
         target = ["--config", self.config]
         if user != "operator":
             (token := self.directory / f"{user}.token").touch(0o600)
@@ -60,7 +62,10 @@ class Teams(Nodes):
             target = ["--node", self.address, "--secret-file", token]
         self._capsys.readouterr()
         status = await asyncio.to_thread(run, [*map(str, (*words, *target, "--timeout", DEADLINE_S))])
-        output = self._capsys.readouterr()
+        return status, self._capsys.readouterr()
+
+    async def run(self, user, *words):
+        status, output = await self.attempt(user, *words)
         assert output.out, output.err
         return status, output.out
 
@@ -84,3 +89,16 @@ class Teams(Nodes):
 
 def timer(data):
     return [Timer("due", timedelta(days=1), NewEvent.json("Due", data))]
+
+
+async def handle(event, _):
+    pass
+
+
+async def catch_up(teams, user, group, **selection):
+    """Run a read model until it has nothing left, and leave it stopped."""
+    with closing(sqlite3.connect(":memory:")) as database:
+        async with teams.client() if user == "operator" else teams.client_of(user) as client:
+            model = client.read_model(group, table=SqliteTable(database), notices=True, **selection)(handle)
+            async with running(model):
+                await client.group(group).caught_up(timeout_s=DEADLINE_S)

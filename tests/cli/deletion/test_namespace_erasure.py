@@ -17,8 +17,7 @@ from allsource.common import label_erasure
 from allsource.storage.model.deletion.erasure_scope import ErasureScope
 from allsource.storage.model.queries import find_read
 from allsource.storage.model.reads.finding import Found
-from tests.cli.deletion.teams import ALL, CRM, CRMS, LABELS, SHOP, SHOPS
-from tests.client.consuming.members import running
+from tests.cli.deletion.teams import ALL, CRM, CRMS, LABELS, SHOP, SHOPS, catch_up, handle
 from tests.node.users import token_of
 from tests.waiting import DEADLINE_S
 
@@ -167,19 +166,6 @@ async def test_a_team_that_deletes_and_asks_in_a_loop_does_not_hold_up_anothers_
         await has_asked.wait()
         assert (await asyncio.wait_for(teams.erase("shop"), DEADLINE_S))["complete"]
         looping.cancel()
-
-
-async def handle(event, _):
-    pass
-
-
-async def catch_up(teams, user, group, **selection):
-    """Run a read model until it has nothing left, and leave it stopped."""
-    with closing(sqlite3.connect(":memory:")) as database:
-        async with teams.client() if user == "operator" else teams.client_of(user) as client:
-            model = client.read_model(group, table=SqliteTable(database), notices=True, **selection)(handle)
-            async with running(model):
-                await client.group(group).caught_up(timeout_s=DEADLINE_S)
 
 
 async def test_only_the_read_models_that_can_have_read_the_namespace_count(teams):

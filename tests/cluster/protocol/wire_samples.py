@@ -39,6 +39,8 @@ from allsource.cluster.protocol.requests import (
     ErasureReceipt,
     FindEventId,
     GroupHeartbeat,
+    HiddenGroup,
+    HiddenGroups,
     Lag,
     ListStreams,
     MarkState,
@@ -50,6 +52,7 @@ from allsource.cluster.protocol.requests import (
     Ping,
     Pong,
     ReadDeleted,
+    ReadHiddenGroups,
     ReadLag,
     ReadMark,
     ReadPartition,
@@ -231,6 +234,8 @@ REQUESTS: list[Request] = [
     ReadReceipt("1-2-abcdef", True, ("a directory",)),
     AppendRequest((), from_handler=True),
     AppendRequest((), commands=CommandKeys("order-1", bytes(13))),
+    ReadReceipt(prefixes=("shop-", "{shop-")),
+    ReadHiddenGroups(),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -300,6 +305,8 @@ RESULTS: list[Result | AllsourceError] = [
     ErasureReceipt("1-2-abcdef", (DataCopy("replicas", "n1", "it is down", "start it"),), ("dumps",)),
     MemberShare("billing", True, 3, (), ((0, "a member"),), (("a member", 9), ("another", 0)), True),
     MemberShare("billing", True, 3, (), (), ()),
+    ErasureReceipt("1-2-abcdef", (), (), ("shop",), 5),
+    HiddenGroups((HiddenGroup("warehouse", ("",), ("T",), ("U",), (3, 0)),)),
 ]
 
 

@@ -52,6 +52,7 @@ describe("helpers", { concurrency: true }, () => {
     await client.append(name, [EVENT, EVENT], { labels: [name], timers });
     const expected = { events: 2, streams: { [name]: 2 }, timers: 1, restricted: false };
     assert.deepEqual(await client.eraseByLabel(name, { dryRun: true }), expected);
+    assert.equal((await client.eraseByLabel(name, { prefixes: [`${name}-other`] })).events, 0);
     assert.deepEqual(await client.eraseByLabel([name]), expected);
     assert.deepEqual(await client.timers(name), []);
     const notices = (await collect(client.subscribe({ prefix: name, notices: true, follow: false }))).map(
