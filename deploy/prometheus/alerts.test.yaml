@@ -432,9 +432,9 @@ tests:
         values: 0 1+0x18 stale
       - series: 'allsource_group_parked_events{job="allsource", instance="n2", group="billing"}'
         values: _x22 1+0x7 0+0x10
-      - series: 'allsource_group_retry_age_seconds{job="allsource", instance="n1", group="shipping"}'
+      - series: 'allsource_group_retry_age_seconds{job="allsource", instance="n1", group="shipping", namespace_name="depot"}'
         values: 0+60x19 stale
-      - series: 'allsource_group_retry_age_seconds{job="allsource", instance="n2", group="shipping"}'
+      - series: 'allsource_group_retry_age_seconds{job="allsource", instance="n2", group="shipping", namespace_name="depot"}'
         values: _x22 0 1380+60x6 0+0x10
       - series: 'allsource_group_oldest_unhandled_age_seconds{job="allsource", instance="n1", group="mail"}'
         values: 0+60x19 stale
@@ -449,6 +449,10 @@ tests:
         eval_time: 4m
         exp_samples:
           - {labels: '{alertname="AllsourceConsumerGroupParkedEvents", cluster="shop", group="billing"}', value: 1}
+      - expr: count by (group) (ALERTS{alertstate="firing", namespace_name="depot"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{group="shipping"}', value: 1}
       - expr: count by (alertname, cluster, group) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:

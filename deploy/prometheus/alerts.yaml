@@ -69,7 +69,7 @@ groups:
       - alert: AllsourceConsumerGroupLagging
         # Without `instance`, a change of the coordinator does not restart the 15 minutes.
         expr: >-
-          max by (job, cluster, group)
+          max by (job, cluster, namespace_name, group)
           (allsource_group_events_behind * on (job, instance) group_left (cluster) allsource_node_info
           or allsource_group_events_behind{store="database"} unless on (job, instance)
           (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))) > 10000
@@ -81,7 +81,7 @@ groups:
       - alert: AllsourceConsumerGroupParkedEvents
         # A new coordinator has a group's figures from its second scrape on. The subqueries bridge that gap.
         expr: >-
-          last_over_time((max by (job, cluster, group)
+          last_over_time((max by (job, cluster, namespace_name, group)
           (allsource_group_parked_events * on (job, instance) group_left (cluster) allsource_node_info
           or allsource_group_parked_events{store="database"} unless on (job, instance)
           (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))))[3m:15s]) > 0
@@ -93,7 +93,7 @@ groups:
       - alert: AllsourceConsumerGroupRetrying
         # A new coordinator shows no retry until it has heard from the member.
         expr: >-
-          max_over_time((max by (job, cluster, group)
+          max_over_time((max by (job, cluster, namespace_name, group)
           (allsource_group_retry_age_seconds * on (job, instance) group_left (cluster) allsource_node_info
           or allsource_group_retry_age_seconds{store="database"} unless on (job, instance)
           (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))))[3m:15s]) > 300
@@ -104,11 +104,11 @@ groups:
       - alert: AllsourceConsumerGroupStalled
         # The age falls while a group catches up, as in a rebuild.
         expr: >-
-          last_over_time((max by (job, cluster, group)
+          last_over_time((max by (job, cluster, namespace_name, group)
           (allsource_group_oldest_unhandled_age_seconds * on (job, instance) group_left (cluster) allsource_node_info
           or allsource_group_oldest_unhandled_age_seconds{store="database"} unless on (job, instance)
           (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))))[3m:15s]) > 300
-          unless delta((max by (job, cluster, group)
+          unless delta((max by (job, cluster, namespace_name, group)
           (allsource_group_oldest_unhandled_age_seconds * on (job, instance) group_left (cluster) allsource_node_info
           or allsource_group_oldest_unhandled_age_seconds{store="database"} unless on (job, instance)
           (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))))[5m:15s]) < 0

@@ -121,9 +121,9 @@ class Nodes:
         self.run(wait_for(self.process, is_accepted, f"the nodes to accept {name}"))
         return token.text
 
-    def add_namespace(self, name: str) -> None:
-        """Declare a namespace with the prefix `NAME-`. The next `add_user` writes it."""
-        self._users[f"namespace {name}"] = {"namespace": name, "prefixes": [f"{name}-"]}
+    def add_namespace(self, name: str, **declared: Any) -> None:
+        """Declare a namespace, by default with the prefix `NAME-`. The next `add_user` writes it."""
+        self._users[f"namespace {name}"] = {"namespace": name, "prefixes": [f"{name}-"], **declared}
 
     def set_grants(self, name: str, *grants: dict[str, list[str]]) -> None:
         """Replace a user's grants, and keep its token. The nodes notice within a second or two."""

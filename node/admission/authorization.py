@@ -65,6 +65,7 @@ from allsource.storage.model.stream_names.groups import (
     stream_of_group,
 )
 from allsource.storage.model.stream_names.import_marks import is_mark_of
+from allsource.storage.model.stream_names.namespaces import own_prefixes
 
 _PREFIXES_SHOWN = 8
 
@@ -287,7 +288,7 @@ def _read_prefix(rights: Rights, prefix: str) -> MissingGrant | None:
         return None
     granted = rights.read_streams.under(prefix)
     advice = "Such a grant ends in *" if prefix else "To need less, select the streams with a prefix"
-    if usable := granted.beginnings:
+    if usable := own_prefixes(granted.beginnings):
         more = ", ..." if usable[_PREFIXES_SHOWN:] else ""
         advice = f"Select a prefix that it may read: {', '.join(map(repr, usable[:_PREFIXES_SHOWN]))}{more}"
     what = "all streams that begin with" if prefix else "all streams"

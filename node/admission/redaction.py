@@ -293,17 +293,17 @@ def _public_status(view: dict[str, Any], user: User) -> dict[str, Any]:
         {**move, "catching_up": [{**each, "missing_entries": None} for each in move["catching_up"]]}
         for move in view.get("moves", ())
     ]
-    warnings = [each for each in view.get("warnings", ()) if each["kind"] not in ("settings", "namespace")]
-    own_token = TOKEN_OF.format(user.name)
+    seen = [each for each in view.get("namespaces", ()) if _may_see(user, each["name"], each["prefixes"])]
+    own = (TOKEN_OF.format(user.name), *[f"the namespace {each['name']} " for each in seen])
     warnings = [
-        each for each in warnings if each["kind"] != "token" or each["message"].startswith(own_token)
+        each
+        for each in view.get("warnings", ())
+        if each["kind"] not in ("settings", "namespace", "token") or each.get("message", "").startswith(own)
     ]
     nodes = [{**each, "catch_up_bytes_per_s": None} for each in view.get("nodes", ())]
     public = {"warnings": warnings, "partitions": partitions, "moves": moves}
     if user.is_in_namespace:
         public |= _own_retention(view, user)
-    if namespaces := view.get("namespaces"):
-        public["namespaces"] = [
-            each for each in namespaces if _may_see(user, each["name"], each["prefixes"])
-        ]
+    if view.get("namespaces"):
+        public["namespaces"] = seen
     return {**view, **_INSTRUMENTS, **public, **({"nodes": nodes} if nodes else {})}

@@ -3,7 +3,7 @@
 The probes bypass the service, so that a node that cannot serve can still report it.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
 from typing import Annotated, Any, Literal, TypedDict
@@ -14,6 +14,7 @@ from msgspec import Meta
 
 from allsource.cluster.protocol.user_proof import CERTIFICATE
 from allsource.config.schema import Limits
+from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.grants import ROLES, Grant, Role
 from allsource.node.http import schemas, shapes
 from allsource.node.http.callers import CLIENT_SECRET, Caller, Callers, caller_of
@@ -73,6 +74,7 @@ class NodeRoutes:
     partial_readiness: Callable[[], Sequence[str]]
     stop_readiness: Callable[[], Sequence[str]]
     metrics_render: Callable[[], tuple[bytes, str]]
+    metrics_of: Callable[[Collection[str]], tuple[bytes, str]] | None
 
     @Operation("GET /v1/me", "describeCaller", {200: Returns("The caller.", Me)})
     async def me(self, request: web.Request) -> web.Response:
@@ -120,11 +122,22 @@ class NodeRoutes:
         """Ask whether the node can stop now without costing a partition its quorum."""
         return _probe_response(request, "stoppable", self.stop_readiness())
 
-    @Operation("GET /metrics", "readMetrics", {200: Returns("The metrics.", "text/plain")}, role="ops")
+    @Operation(
+        "GET /metrics",
+        "readMetrics",
+        {200: Returns("The metrics.", "text/plain")},
+        role="ops",
+        serves_namespaces=True,
+    )
     async def metrics(self, request: web.Request) -> web.Response:
         """Read the node's metrics in the Prometheus text format."""
+        user, render = caller_of(request).user, self.metrics_render
+        if user.is_in_namespace and not user.has("ops"):
+            if self.metrics_of is None:
+                raise denied(user, MissingGrant("ops"))
+            render = partial(self.metrics_of, {each.name for each in user.namespaces()})
         await connection_context_of(request).turn(METRICS_EFFORT)
-        body, content_type = self.metrics_render()
+        body, content_type = render()
         return Answer(body=body, headers={"Content-Type": content_type})
 
 

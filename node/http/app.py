@@ -111,6 +111,8 @@ class Health(NamedTuple):
     """The same for serving some partitions."""
     stop_readiness: Callable[[], Sequence[str]] = list
     """The same for stopping the node."""
+    metrics_of: Callable[[Collection[str]], tuple[bytes, str]] | None = None
+    """Like `metrics_render`, for these namespaces alone. None for a server without nodes."""
     answered: Callable[[int], None] = lambda status: None
     """Is called with the status of each response."""
     activity: Callable[[], ActivityRecorder | None] = lambda: None
@@ -235,6 +237,7 @@ def make_app(
             health.partial_readiness,
             health.stop_readiness,
             health.metrics_render,
+            health.metrics_of,
         ),
     ]
     by_route = {pair[1].route: pair for some in routes for pair in handlers_of(some).items()}

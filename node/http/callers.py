@@ -198,7 +198,8 @@ class Callers:
             self.users.check_confirmed()
         if caller is None:
             self._reject(request)
-        if operation is not None and (role := operation.role) is not None and not caller.user.has(role):
+        is_team = operation is not None and operation.serves_namespaces and caller.user.is_in_namespace
+        if operation is not None and (role := operation.role) and not (is_team or caller.user.has(role)):
             origin = origin_of((request.remote,))
             self._audit.on_rejected(caller.user.name, origin, operation.route, f"lacks the role {role}")
             raise denied(caller.user, MissingGrant(role))

@@ -102,6 +102,8 @@ class Operation:
     """Ends the description. It is for a sentence that several routes share."""
     role: Role | None = None
     """The required role. None: any user may call the route, subject to the grants for the request."""
+    serves_namespaces: bool = False
+    """Whether the user of a namespace may call it without the role, and then gets that namespace's part."""
     is_public: bool = False
     """Whether the route needs no authentication."""
     takes_cloud_events: bool = False

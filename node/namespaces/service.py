@@ -54,6 +54,19 @@ class NamespaceUsage:
         """By peer, its last report and when it came."""
         self._round_at = 0
 
+    @property
+    def declared(self) -> Namespaces:
+        """The current namespaces."""
+        return self._current()
+
+    def pending_timers(self) -> dict[str, int]:
+        """By namespace, the pending timers in this node's replicas."""
+        tallies = [count.tallies for count in self.counting.counts.values()]
+        return {
+            each.name: sum(some[p].timers for some in tallies for p in each.prefixes if p in some)
+            for each in self.declared
+        }
+
     def record_report(self, peer: str, encoded: bytes) -> None:
         """Take the report in a peer's heartbeat."""
         with suppress(msgspec.DecodeError):  # the status then says that sizes are missing
@@ -126,7 +139,8 @@ class NamespaceUsage:
         )
 
     def warnings(self) -> Iterator[ClusterWarning]:
-        """For the namespaces that are being counted, or are near or above their quotas."""
+        """For the namespaces that are being counted, or are near or above their quotas. A team sees those
+        that begin with "the namespace" and its name (`admission.redaction`)."""
         if names := [each.name for each, usage in self._usage.items() if usage.total.is_provisional]:
             yield ClusterWarning(
                 kind="namespace",

@@ -86,9 +86,10 @@ _REASONS = tuple(
     )
 )
 
-_PARTITION, _FOLLOWER, _GROUP = ("partition",), ("partition", "follower"), ("group",)
-_NAMESPACE = ("namespace_name",)
-"""Kubernetes sets the label `namespace`."""
+NAMESPACE_LABEL = "namespace_name"
+"""Kubernetes sets the label `namespace`. Without namespaces, groups and timers lack this one."""
+_PARTITION, _FOLLOWER = ("partition",), ("partition", "follower")
+_NAMESPACE, _GROUP = (NAMESPACE_LABEL,), ("group", NAMESPACE_LABEL)
 
 Table = Mapping[str, Gauge | Counter | Latency]
 
@@ -240,12 +241,14 @@ METRICS: Table = {
     "namespace_stuck_groups": Gauge(
         "A namespace's stuck consumer groups, among those that this node coordinates.", _NAMESPACE
     ),
-    "timers_pending": Gauge("Timers in this node's replicas that have not fired."),
+    "timers_pending": Gauge("Timers in this node's replicas that have not fired.", _NAMESPACE),
     "timers_overdue": Gauge(
-        "Those that have been due for over a second; in a long backlog, only the first."
+        "Those that have been due for over a second; in a long backlog, only the first.", _NAMESPACE
     ),
-    "timers_late_seconds": Gauge("For how long the first overdue timer has waited; 0 if there is none."),
-    "timers_fired": Counter("Timers that this node fired as a leader."),
+    "timers_late_seconds": Gauge(
+        "For how long the first overdue timer has waited; 0 if there is none.", _NAMESPACE
+    ),
+    "timers_fired": Counter("Timers that this node fired as a leader.", _NAMESPACE),
     "peer_state": Gauge("1 for the current state of each peer, as this node sees it.", ("peer", "state")),
     "clock_offset_seconds": Gauge(
         "How far this node's clock is ahead of the median of the machines' clocks; negative if behind."
@@ -376,6 +379,20 @@ def render(
     return generate_latest(registry), CONTENT_TYPE_LATEST
 
 
+def render_table(samples: Iterable[Sample], table: Mapping[str, Gauge | Counter]) -> tuple[bytes, str]:
+    """Like `render`, with nothing but these samples."""
+    series = _series(samples, table)
+    families: list[Metric] = [_family(name, metric, series[name]) for name, metric in table.items()]
+    return generate_latest(_Families(families)), CONTENT_TYPE_LATEST
+
+
+def _series(samples: Iterable[Sample], table: Table) -> dict[str, dict[tuple[str, ...], float]]:
+    series: dict[str, dict[tuple[str, ...], float]] = {name: {} for name in table}
+    for name, value, *labels in samples:
+        series[name][tuple(labels)] = value
+    return series
+
+
 class _Families(Collector):
     """The metric families of one scrape."""
 
@@ -398,9 +415,7 @@ def _node_families(
         table.setdefault(
             name, Counter(f"The node's counter {name}.", ("label",) if name in labelled else ())
         )
-    series: dict[str, dict[tuple[str, ...], float]] = {name: {} for name in table}
-    for name, value, *labels in samples:
-        series[name][tuple(labels)] = value
+    series = _series(samples, table)
     for name, metric in table.items():
         if isinstance(metric, Latency):
             yield _histogram(name, metric.text, snapshot.histograms.get(name) or Histogram())

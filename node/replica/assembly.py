@@ -62,7 +62,7 @@ from allsource.node.replica.reporter import Reporter
 from allsource.node.replica.scavenger import RETENTION_UNAPPLIED, Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.replica.space_meter import SpaceMeter
-from allsource.node.replica.timers import Timers
+from allsource.node.replica.timers import TimerClocks, Timers
 from allsource.node.requests.background import Background
 from allsource.node.requests.context import AppendContext
 from allsource.node.requests.faults import FaultLog
@@ -506,9 +506,7 @@ def _build_timers(base: _Base, suspension: Suspension) -> Timers:
         background=base.background,
         quarantine=base.driver.quarantine,
         namespaces=lambda: context.users().namespaces,
-        steady_us=context.clocks.steady,
-        earliest_us=base.earliest_us,
-        timestamp_us=base.timestamp_us,
+        clocks=TimerClocks(context.clocks.steady, base.earliest_us, base.timestamp_us),
         log=context.log,
     )
 

@@ -11,10 +11,11 @@ only after a commit, or once a timer is overdue. Nothing runs in a store without
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
@@ -23,6 +24,7 @@ from allsource.cluster.shell.replica import Replica
 from allsource.config.schema import Limits
 from allsource.node.namespaces.firing_window import FiringWindow
 from allsource.node.observe.log_backoff import LogBackoff
+from allsource.node.observe.prometheus import Sample
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import NodeEngine, SubmitSystem
 from allsource.node.retention.suspension import Suspension
@@ -52,6 +54,16 @@ _NO_CLOCK = (
     "the cluster has other machines, and none has reported its clock, so this node cannot confirm that they"
     " are due. Start another machine, or apply a config file without the missing ones"
 )
+
+
+class TimerClocks(NamedTuple):
+    """The clocks of `Timers`."""
+
+    steady_us: Callable[[], int]
+    earliest_us: Callable[[], int]
+    """A time that has certainly passed, or 0. Timers fire by it."""
+    timestamp_us: Callable[[], int]
+    """They are counted as overdue by this one."""
 
 
 type _Share = str | None
@@ -95,7 +107,7 @@ class _Partition:
 class Timers:
     """The timers of one node."""
 
-    def __init__(  # noqa: PLR0913
+    def __init__(
         self,
         storage: Storage,
         replica: Replica,
@@ -107,13 +119,10 @@ class Timers:
         background: Background,
         quarantine: Callable[[int, Corrupt], None],
         namespaces: Callable[[], Namespaces],
-        steady_us: Callable[[], int],
-        earliest_us: Callable[[], int],
-        timestamp_us: Callable[[], int],
+        clocks: TimerClocks,
         log: FilteringBoundLogger,
     ) -> None:
-        """`hosted` is a live view of the Raft groups on this node. Timers fire by `earliest_us`, a time
-        that has certainly passed, or 0. They are counted as overdue by `timestamp_us`."""
+        """`hosted` is a live view of the Raft groups on this node."""
         self._storage = storage
         self._replica = replica
         self._hosted = hosted
@@ -123,12 +132,10 @@ class Timers:
         self._namespaces, self._owners = namespaces, Owners(namespaces())
         self._background = background
         self._quarantine = quarantine
-        self._steady_us = steady_us
-        self._earliest_us = earliest_us
-        self._timestamp_us = timestamp_us
+        self._steady_us, self._earliest_us, self._timestamp_us = clocks
         self._log = log
-        self._failures = LogBackoff(steady_us)
-        self._no_clock = LogBackoff(steady_us)
+        self._failures = LogBackoff(clocks.steady_us)
+        self._no_clock = LogBackoff(clocks.steady_us)
         self._partitions: dict[int, _Partition] = {}
         self._turns: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
         """Each kind of work reads only one page of all partitions in a loop iteration."""
@@ -157,6 +164,21 @@ class Timers:
     def overdue_in(self, namespace: str) -> TimerCounts:
         """The part of `counts` that is overdue in a namespace, or with "" outside them."""
         return _sum(filter(None, [state.overdue.get(namespace) for state in self._partitions.values()]))
+
+    def samples(self, pending: Mapping[str, int]) -> Iterator[Sample]:
+        """The metrics outside the namespaces, and those of each namespace. `pending` has their timers."""
+        outside = self.overdue_in("")
+        # The two counts of pending timers are not from the same moment.
+        yield "timers_pending", max(0, self.counts().pending - sum(pending.values()))
+        yield "timers_fired", self.fired - sum(map(self.fired_in, pending))
+        yield "timers_overdue", outside.overdue
+        yield "timers_late_seconds", outside.late_ms / 1000
+        for name in pending:
+            counts = self.overdue_in(name)
+            yield "timers_pending", pending[name], name
+            yield "timers_fired", self.fired_in(name), name
+            yield "timers_overdue", counts.overdue, name
+            yield "timers_late_seconds", counts.late_ms / 1000, name
 
     def _reason_to_wait(self, partition: int, state: _Partition) -> str:
         """Why the partition's overdue timers cannot fire, for operators. It names no stream."""

@@ -16,7 +16,7 @@ from allsource.storage.model.recent import Recent
 from allsource.storage.model.stream_names.namespaces import Namespaces
 from allsource.storage.model.timer_state.timer_records import (
     QUEUE_MARKS,
-    pending_bytes,
+    pending_in,
     queue_at,
     queued_at,
     stream_mark_of,
@@ -49,7 +49,7 @@ class Owners:
 
     def learn(self, name: str, record: bytes) -> str:
         """`of_mark`, from the mark's timer record. Raises `Corrupt`."""
-        self._by_mark.put(stream_mark_of(name), owner := self.of_stream(pending_bytes(record)[0]))
+        self._by_mark.put(stream_mark_of(name), owner := self.of_stream(pending_in(record)[0]))
         return owner
 
     def look_ahead(self, log: Storage, partition: int, bound: int, now_us: int, after: str) -> str:

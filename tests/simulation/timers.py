@@ -117,9 +117,7 @@ class TimedOrders(Programs):
             background=Background(NodeLog(node)),  # type: ignore[arg-type]
             quarantine=lambda _, damage: self.exception(damage.message),
             namespaces=lambda: TEAMS if self.plan.seed % 2 else NO_NAMESPACES,
-            steady_us=node.clock,
-            earliest_us=lambda: self.world.now,
-            timestamp_us=lambda: self.world.now,
+            clocks=node_timers.TimerClocks(node.clock, lambda: self.world.now, lambda: self.world.now),
             log=mock.Mock(exception=self.exception),
         )
 

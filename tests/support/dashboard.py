@@ -63,8 +63,8 @@ async def page_of_a_node(directory: Path) -> str:
             await client.append(f"s-{number}", [NewEvent.json("T", number)])
             await client.read_stream(f"s-{number}")
         for number in range(8):  # one of them is coordinated by n1
-            await client._access.beat(f"group-{number}", "a member")
-            await client.group(f"group-{number}").resume()
+            await client._access.beat(f"s-group-{number}", "a member")
+            await client.group(f"s-group-{number}").resume()
         await client.group("paused").pause()
         await client.append("s-0", [NewEvent.json("T", 0)])
         await client.set_retention([{"prefix": "s-0", "max_count": 1}])

@@ -295,6 +295,10 @@ def _access(operation: Operation, *, requires_auth: bool) -> dict[str, Any]:
     if role := operation.role:
         about = f"{operation.description}\n\n" if operation.description else ""
         entry["description"] = f"{about}If the cluster has a users file, this requires the role `{role}`."
+        if operation.serves_namespaces:
+            entry["description"] += (
+                " Without it, the user of a namespace gets the part about that namespace."
+            )
     return entry
 
 

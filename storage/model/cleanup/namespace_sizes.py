@@ -40,7 +40,7 @@ from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Names
 from allsource.storage.model.timer_state.timer_records import (
     COUNT_MARK,
     STREAM_MARKS,
-    pending_bytes,
+    pending_in,
     stream_mark,
 )
 
@@ -71,6 +71,8 @@ class Tally(msgspec.Struct, array_like=True):
     filled: int = 0
     size: int = 0
     waiting: WaitingBytes = msgspec.field(default_factory=WaitingBytes)
+    timers: int = 0
+    """How many are pending."""
     removals: int = 0
     """How many streams have removed events that are not yet subtracted."""
     new_events: int = 0
@@ -94,6 +96,7 @@ class _Saved(msgspec.Struct, array_like=True):
     tallies: dict[str, tuple[int, int, int]]
     waiting: dict[str, WaitingBytes] | None = None
     """None in a count of 0.13, which also lacks the labels."""
+    timers: dict[str, int] = {}
 
 
 class _Held(NamedTuple):
@@ -104,6 +107,7 @@ class _Held(NamedTuple):
     """The length of that timer record."""
     superseded_bytes: int = 0
     """The length of the earlier ones among the same appends."""
+    timers: int = 0
 
 
 class _Removed(NamedTuple):
@@ -255,13 +259,16 @@ class PartitionSizes:
             if is_current and is_whole and saved.replica == self._identity(saved.index):
                 self.index = self.saved = saved.index
                 for key, values in saved.tallies.items():
-                    self.tallies[key] = Tally(*values, (saved.waiting or {}).get(key, WaitingBytes()))
+                    self.tallies[key] = Tally(
+                        *values, (saved.waiting or {}).get(key, WaitingBytes()), saved.timers.get(key, 0)
+                    )
 
     def _save(self) -> Iterator[None]:
         tallies = {key: (each.declared, each.filled, each.size) for key, each in self.tallies.items()}
         identity = yield from self._read(self._identity, self.index)
         waiting = {key: each.waiting for key, each in self.tallies.items() if each.waiting}
-        saved = _Saved(self.index, identity, tallies, waiting)
+        timers = {key: each.timers for key, each in self.tallies.items() if each.timers}
+        saved = _Saved(self.index, identity, tallies, waiting, timers)
         with suppress(Unavailable):  # scavenging must continue on a full disk
             self._store.stage_meta({self._key: msgspec.msgpack.encode(saved)})
         self.saved, self._unsaved_bytes = self.index, 0
@@ -337,6 +344,7 @@ class PartitionSizes:
         for name, (tally, held) in self._held_in(marked).items():
             replaced = yield from self._read(self._counted, name, tally)
             tally.size += held.size - replaced.size
+            tally.timers += held.timers - replaced.timers
             waiting = emptied[name].waiting if name in emptied else tally.waiting.for_window
             note(waiting, last, replaced.record_bytes + held.superseded_bytes)
         if removed:
@@ -351,10 +359,13 @@ class PartitionSizes:
                 if (tally := self._tally_of(name)) is not None:
                     held[name] = tally, _Held(MARK_BYTES + len(name))
             for name, record in append.timers:
-                stream, size = pending_bytes(record)
+                stream, size, timers = pending_in(record)
                 if (tally := self._tally_of(stream)) is not None:
                     _, old = held.get(name, (tally, _Held()))
-                    held[name] = tally, _Held(size, len(record), old.record_bytes + old.superseded_bytes)
+                    held[name] = (
+                        tally,
+                        _Held(size, len(record), old.record_bytes + old.superseded_bytes, timers),
+                    )
         return held
 
     def _counted(self, name: str, tally: Tally) -> _Held:
@@ -365,7 +376,8 @@ class PartitionSizes:
             return _Held(MARK_BYTES + len(name))
         (entry,) = self._store.entries_at(self._partition, [mark.index])
         record = dict(entry.appends[mark.ordinal].timers)[name]
-        return _Held(pending_bytes(record)[1], len(record))
+        _, size, timers = pending_in(record)
+        return _Held(size, len(record), timers=timers)
 
     def _removed_by(self, entries: list[Entry], last: int) -> Generator[None, None, list[_Removed]]:
         erased: dict[str, list[tuple[int, int]]] = {}
@@ -455,6 +467,7 @@ class PartitionSizes:
                     newest = yield from self._read(self._newest_index, name)
                     is_newest = newest == entry.index
                     tally.size += held.size if is_newest else 0
+                    tally.timers += held.timers if is_newest else 0
                     gone = held.superseded_bytes + (0 if is_newest else held.record_bytes)
                     note(tally.waiting.for_window, newest, gone)
         for tally in self._unfilled:

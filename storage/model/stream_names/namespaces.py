@@ -3,7 +3,7 @@
 A namespace is only a set of prefixes. No name is rewritten, and the log does not mention namespaces.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from allsource.storage.model.partition import SYSTEM_PREFIX
@@ -115,3 +115,9 @@ class Namespaces:
 
 
 NO_NAMESPACES = Namespaces()
+
+
+def own_prefixes(prefixes: Sequence[str]) -> list[str]:
+    """The prefixes to show a user: without those that `stream_prefixes` derives from another of them."""
+    derived = {each for prefix in prefixes for each in Namespace("", (prefix,)).stream_prefixes[1:]}
+    return [prefix for prefix in prefixes if prefix not in derived]

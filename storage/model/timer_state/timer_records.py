@@ -191,15 +191,17 @@ class _Undecoded(msgspec.Struct, array_like=True, gc=False):
 
 
 _skim = msgspec.msgpack.Decoder(_Undecoded).decode
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
-def pending_bytes(record: bytes) -> tuple[str, int]:
-    """A record's stream, and the packed size of its pending timers. Raises `Corrupt`."""
+def pending_in(record: bytes) -> tuple[str, int, int]:
+    """A record's stream, and the packed size and the number of its pending timers. Raises `Corrupt`."""
     try:
         fields = _skim(record)
+        count = len(_split(fields.pending))
     except ValueError as error:
         raise Corrupt(f"unreadable timer record: {error}") from error
-    return fields.stream, len(fields.pending) - 1  # an empty array has one byte
+    return fields.stream, len(fields.pending) - 1, count  # an empty array has one byte
 
 
 def may_hold(record: bytes, names: Sequence[str]) -> bool:

@@ -14,6 +14,7 @@ from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.packing import pack
 from allsource.storage.model.stream_names.namespaces import Namespace, Namespaces
 from allsource.storage.reading.log_view import LogView
+from allsource.storage.reading.timers import timers_at
 from tests.storage import scavenge_contract, timer_log_contract
 from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, NEVER, Writer
@@ -78,6 +79,9 @@ def test_the_count_is_exact_after_any_interleaving(kind, streams, seed, monkeypa
     finish(count, writer)
     for namespace in every:
         check(count, writer, namespace)
+        timed = [stream for stream in streams if stream.startswith(namespace.stream_prefixes)]
+        pending = sum(len(timers_at(writer.storage, P, stream)[0].pending) for stream in timed)
+        assert count.tallies[namespace.prefixes[0]].timers == pending
     scavenge(count, writer, is_thorough=True)
     assert not any(waiting_of(count, namespace) for namespace in every)
 
@@ -206,7 +210,7 @@ def test_a_count_of_the_previous_release_is_used_unless_it_may_lack_something(ha
     if has_deletions:
         writer.remove(truncation(IN_A, 2))
     finish(count := opened(writer, A), writer)
-    index, replica, tallies, _ = msgspec.msgpack.decode(writer.storage.get_meta(key))
+    index, replica, tallies, *_ = msgspec.msgpack.decode(writer.storage.get_meta(key))
     writer.storage.put_meta({key: msgspec.msgpack.encode([index, replica, tallies])})
 
     upgraded = opened(writer, A)

@@ -21,6 +21,6 @@ export function renderNewest(content, params, signal) {
   ];
   const isFiltered = prefix || types.length || since || until;
   const nothing = isFiltered ? empty("No matching events", "Change the filters.") : empty("No events yet");
-  content.append(filterForm(params, { hasPrefix: true }), ...onlyGranted(readable));
+  content.append(filterForm(params, { hasPrefix: true }), ...onlyGranted(readable, prefix ?? ""));
   return appendPage(content, "/v1/log", { ...filters, prefix: readable }, { actions, nothing }, signal);
 }

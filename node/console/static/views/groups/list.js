@@ -6,6 +6,7 @@ import { count } from "../../lib/format.js";
 import { go, href } from "../../lib/router.js";
 import { can, isDatabase, me } from "../../lib/session.js";
 import { button, card, copyButton, empty, loading, page, table, update } from "../../lib/ui.js";
+import { granted } from "../streams/grants.js";
 import { program } from "../streams/snippets.js";
 import { failed, oldestOf, pager, statusBadge } from "./parts.js";
 import { record, watch } from "./sampling.js";
@@ -20,15 +21,6 @@ const COLUMNS = [
   { label: "Parked", numeric: true },
   { label: "Members", numeric: true, class: "group-wide" },
   { label: "Last error", class: "group-wide" },
-];
-
-const EXAMPLE = [
-  "",
-  '@client.consumer("my-group", poison="park")',
-  "def handle(event, context):",
-  "    print(event.stream, event.type, event.data)",
-  "",
-  "handle.run()",
 ];
 
 export function renderList(root, params, signal) {
@@ -101,8 +93,24 @@ function sparkline(samples) {
     svg("path", { d: `M${points.map(place).join("L")}H100` }));
 }
 
+/** A worker with a name and a prefix that the user's grants allow. */
+function example() {
+  const [groups, [prefix]] = [granted("consume", "groups"), granted("read", "streams").prefixes];
+  const usable = groups.prefixes.filter((one) => !one.includes("/"));
+  const own = usable.find((one) => one === prefix) ?? usable[0];
+  const group = own === undefined ? (groups.names[0] ?? "my-group") : `${own}my-group`;
+  return [
+    "",
+    `@client.consumer(${JSON.stringify(group)}, ${prefix ? `prefix=${JSON.stringify(prefix)}, ` : ""}poison="park")`,
+    "def handle(event, context):",
+    "    print(event.stream, event.type, event.data)",
+    "",
+    "handle.run()",
+  ];
+}
+
 function firstUse() {
-  const code = program(EXAMPLE).replace(/ +$/gm, "");
+  const code = program(example()).replace(/ +$/gm, "");
   const setting = isDatabase() ? "ALLSOURCE_NODE to the database's URL" : "ALLSOURCE_SECRET to the client secret or a token";
   return h("div", { class: "group-first-use" },
     empty("No consumer groups yet", `A group appears here when its first worker starts. Set ${setting}, and run this one:`),

@@ -6,7 +6,6 @@ import { current, go } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { button, copyButton, dialog, errorBox, field, notice, toast } from "../../lib/ui.js";
 import { namesIn } from "./filters.js";
-import { canAppend } from "./grants.js";
 import { curl, pythonAppend } from "./snippets.js";
 
 /**
@@ -114,10 +113,9 @@ function draftOf(inputs) {
   };
 }
 
-/** The first invalid field of a draft and what to do about it, or undefined. The node checks the names. */
+/** The first invalid field of a draft and what to do about it, or undefined. The node checks the names and the grants. */
 function problemOf({ stream, type, data, isBinary, metadata, id, expected }) {
   if (!stream) return ["stream", "Enter the name of a stream. It does not have to exist yet."];
-  if (!canAppend(stream)) return ["stream", "Your grants do not allow appends to this stream."];
   if (!type) return ["type", "Enter an event type, such as OrderPlaced."];
   if (isBinary && (!BASE64.test(data) || data.length % 4)) return ["data", "The data is not valid base64, such as AAEC/w==."];
   for (const [key, text] of Object.entries({ data: isBinary ? "null" : data, metadata: metadata || "null" })) {

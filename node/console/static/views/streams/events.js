@@ -8,7 +8,7 @@ import { followStandings } from "../groups/standings.js";
 import { openAppend } from "./append.js";
 import { deleteStream, eraseStream } from "./deletions.js";
 import { filterForm, selectionOf } from "./filters.js";
-import { canAppend, canRead, granted, readablePrefix, tagOf } from "./grants.js";
+import { canAppend, canRead, granted, grantedUnder, ownPrefixes, readablePrefix, tagOf } from "./grants.js";
 import { sourceLink } from "./links.js";
 import { liveCard } from "./live.js";
 import { pageCard } from "./pages.js";
@@ -47,7 +47,7 @@ export function renderEvents(kind, root, params, signal) {
       { id: "live", label: "Follow live", href: href(`/${kind}`, { ...filters, live: 1 }) },
     ], isLive ? "live" : "pages"),
     filterForm(params, { unit: source.unit, isLive, hasPrefix: kind === "partition" }),
-    ...onlyGranted(prefix));
+    ...onlyGranted(prefix, source.prefix));
   if (isLive) {
     const live = liveCard(source, prefix, selection.types, signal);
     shown = live.newest;
@@ -90,13 +90,16 @@ export function renderLive(root, params, signal) {
   if (readable === null) return content.append(denied({}, "/live"));
   const selection = validSelection(params, content, href("/live", { prefix }));
   if (!selection) return;
-  content.append(filterForm(params, { isLive: true, hasPrefix: true }), ...onlyGranted(readable),
+  content.append(filterForm(params, { isLive: true, hasPrefix: true }), ...onlyGranted(readable, prefix),
     liveCard(null, readable, selection.types, signal).element);
 }
 
 /** The notices for a result of `readablePrefix`. */
-export function onlyGranted(readable) {
-  return Array.isArray(readable) ? [notice("info", `Only the prefixes granted to you are shown: ${readable.join(", ")}`)] : [];
+export function onlyGranted(readable, prefix) {
+  if (!Array.isArray(readable)) return [];
+  const lacksSnapshots = grantedUnder(prefix).length > readable.length;
+  const omitted = lacksSnapshots ? ". Their snapshots are left out." : "";
+  return [notice("info", `Only the prefixes granted to you are shown: ${ownPrefixes(readable).join(", ")}${omitted}`)];
 }
 
 function backLink(prefix) {
@@ -118,7 +121,8 @@ export function denied(params, path) {
   const prefixes = params ? granted("read", "streams").prefixes : [];
   const links = prefixes.map((prefix) => [" ", h("a", { href: href(path, { ...params, prefix }) }, name(prefix))]);
   const hint = links.length ? ["You can read the streams that begin with:", links] : "Ask an operator for the role read.";
-  return card(null, empty("Your grants do not cover these events", hint));
+  const areTooMany = links.length > 0 && readablePrefix("") === null;
+  return card(null, empty(areTooMany ? "Choose one of your prefixes" : "Your grants do not cover these events", hint));
 }
 
 function absenceOf({ code, details }) {

@@ -1,6 +1,10 @@
 /** What the user's grants allow on streams, tags and prefixes. The node checks every request again. */
 import { can, canChange, me } from "../../lib/session.js";
 
+/** The most prefixes of one read. */
+const PREFIXES_MAX = 64;
+const SNAPSHOTS = "snapshots-";
+
 /** A stream's `{tag}`, or "": the text between its first `{` and the next `}`. */
 export function tagOf(stream) {
   return stream.startsWith("$") ? "" : (/^[^{]*\{([^}]*)\}/.exec(stream)?.[1] ?? "");
@@ -11,11 +15,27 @@ export function canReadAll(prefix) {
   return can("read", `${prefix}*`);
 }
 
-/** What to read for a prefix: itself if it is granted, else the granted prefixes that begin with it, or null. */
+/**
+ * What to read for a prefix: itself if it is granted, else the granted prefixes that begin with it. If they are too
+ * many for one read, those of snapshots are left out. Null if there is none, or if they are still too many.
+ */
 export function readablePrefix(prefix) {
   if (canReadAll(prefix)) return prefix;
-  const prefixes = granted("read", "streams").prefixes.filter((one) => one.startsWith(prefix));
-  return prefixes.length ? prefixes : null;
+  const all = grantedUnder(prefix);
+  const own = ownPrefixes(all);
+  const prefixes = all.length > PREFIXES_MAX ? all.filter((one) => own.includes(one) || !one.startsWith(SNAPSHOTS)) : all;
+  return prefixes.length && prefixes.length <= PREFIXES_MAX ? prefixes : null;
+}
+
+/** All prefixes that the user can read, and that begin with this one. */
+export function grantedUnder(prefix) {
+  return patterns("read", "streams").prefixes.filter((one) => one.startsWith(prefix));
+}
+
+/** The prefixes without those that a namespace derives from another of them, for tags, snapshots and schedules. */
+export function ownPrefixes(prefixes) {
+  const derived = new Set(prefixes.flatMap((one) => [`{${one}`, SNAPSHOTS + one, `${SNAPSHOTS}(${one}`, `schedule-${one}`]));
+  return prefixes.filter((one) => !derived.has(one));
 }
 
 /** @param {{kind: string, id: string, prefix?: string}} source */
@@ -30,12 +50,17 @@ export function canAppend(stream) {
   return canChange("append", stream) && (!tagOf(stream) || canChange("append", tagOf(stream), "tags"));
 }
 
-/** The `prefixes` and the single `names` of a kind ("streams" or "tags") on which the user has a role. */
+/** To show to the user: the `prefixes` and the single `names` of a kind ("streams", "tags" or "groups") with a role. */
 export function granted(role, kind) {
+  const { prefixes, names } = patterns(role, kind);
+  return { prefixes: ownPrefixes(prefixes), names };
+}
+
+function patterns(role, kind) {
   const grants = me().grants.filter(({ roles }) => roles.includes(role));
-  const patterns = [...new Set(grants.flatMap((grant) => grant[kind] ?? []))].sort();
+  const all = [...new Set(grants.flatMap((grant) => grant[kind] ?? []))].sort();
   return {
-    prefixes: patterns.filter((one) => one.endsWith("*")).map((one) => one.slice(0, -1)),
-    names: patterns.filter((one) => !one.endsWith("*")),
+    prefixes: all.filter((one) => one.endsWith("*")).map((one) => one.slice(0, -1)),
+    names: all.filter((one) => !one.endsWith("*")),
   };
 }

@@ -7,7 +7,7 @@ import { go, href } from "../../lib/router.js";
 import { can, canChange, cluster } from "../../lib/session.js";
 import { button, card, empty, errorBox, field, loading, page, table } from "../../lib/ui.js";
 import { openAppend } from "./append.js";
-import { canReadAll, granted, readablePrefix, tagOf } from "./grants.js";
+import { canReadAll, granted, grantedUnder, readablePrefix, tagOf } from "./grants.js";
 import { pager, sourceLink } from "./links.js";
 
 const PAGE_STREAMS = 50;
@@ -44,7 +44,7 @@ export function renderSearch(root, params, signal) {
     const prefix = input.value;
     follow.href = href("/live", { prefix: prefix || null });
     follow.hidden = readablePrefix(prefix) === null;
-    if (follow.hidden && !readable.names.some((one) => one.startsWith(prefix))) return results.replaceChildren(notGranted(prefix));
+    if (follow.hidden && !grantedUnder(prefix).length && !readable.names.some((one) => one.startsWith(prefix))) return results.replaceChildren(notGranted(prefix));
     try {
       await sleep(delayMs, wanted);
       const streams = await listStreams(prefix, after, wanted);
@@ -81,10 +81,10 @@ async function listStreams(prefix, after, signal) {
 
 /** The forms that open a tag or a partition. */
 function opener() {
-  const form = (kind, label, input, extra) => {
+  const form = (kind, label, input) => {
     const onsubmit = (event) => {
       event.preventDefault();
-      go(`/${kind}`, { id: input.value.replace(/^\{(.*)\}$/s, "$1"), ...extra });
+      go(`/${kind}`, { id: input.value.replace(/^\{(.*)\}$/s, "$1") });
     };
     return h("form", { class: "opener", onsubmit }, field(label, input), button("Open", null, { type: "submit", "aria-label": `Open ${kind}` }));
   };
@@ -94,7 +94,7 @@ function opener() {
     tags.prefixes.length > 0 &&
       form("tag", "Tag", h("input", { required: true, autocapitalize: "off", dir: "auto", value: tags.prefixes[0] })),
     prefix !== undefined &&
-      form("partition", "Partition", h("input", { type: "number", required: true, min: 0, max: last, placeholder: `0 to ${last}` }), { prefix: prefix || null }),
+      form("partition", "Partition", h("input", { type: "number", required: true, min: 0, max: last, placeholder: `0 to ${last}` })),
   ];
 }
 
