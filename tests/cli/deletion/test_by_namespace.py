@@ -288,7 +288,7 @@ async def test_an_erasure_by_label_stays_within_the_namespace(operator):
 async def test_an_erasure_with_its_receipt_keeps_the_undo_of_other_teams(operator, tmp_path, selection):
     for _ in range(2):  # the first backup in a destination does not count
         await operator.run("backup", tmp_path / "backups")
-    await operator.client.append("crm-2", NewEvent.json("T", CRMS))
+    await operator.client.append("crm-2", NewEvent.json("T", CRMS), labels=LABELS)
     await operator.client.delete("crm-2")
     ended = await operator.run("erase", *selection, "--namespace", "shop", "--yes", "--wait", "--json")
     receipt = json.loads(ended.out)["receipt"]
