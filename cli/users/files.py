@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import click
+import yaml
 
 from allsource.cli.file_locks import awaited_directory
 from allsource.cli.output import display_path, note
@@ -33,6 +34,10 @@ from allsource.storage.model.stream_names.namespaces import Namespace
 type Change = Callable[[UsersDocument], UsersDocument]
 
 _HEAD = "# Users and grants of the cluster {name}. Nodes reload this file automatically.\n"
+
+
+class UnknownStyle(click.ClickException):
+    """A command cannot edit the text."""
 
 
 class UsersFiles(NamedTuple):
@@ -168,16 +173,17 @@ def document_of(file: UsersText) -> UsersDocument:
 
 
 def edited(before: UsersDocument, make: Change, where: str) -> UsersDocument:
-    """The result of `make`. Raises `ClickException` unless its text parses to what was intended."""
-    after = make(before)
-    faults: list[Fault] = []
-    users = users_in(after.text, faults)
-    if faults or (tuple(users), tuple(users.namespaces)) != (after.users, after.namespaces):
-        raise click.ClickException(
-            f"{where} uses a YAML style that this command cannot edit. Start each entry with a dash"
-            " (`- name: ...`) and replace its aliases, or edit it by hand"
-        )
-    return after
+    """The result of `make`. Raises `UnknownStyle` unless its text parses to what was intended."""
+    with suppress(yaml.YAMLError):  # one edit has removed an anchor that the next one meets
+        after = make(before)
+        faults: list[Fault] = []
+        users = users_in(after.text, faults)
+        if not faults and (tuple(users), tuple(users.namespaces)) == (after.users, after.namespaces):
+            return after
+    raise UnknownStyle(
+        f"{where} uses a YAML style that this command cannot edit. Start each entry with a dash"
+        " (`- name: ...`) and replace its aliases, or edit it by hand"
+    )
 
 
 def check_allowed(namespaces: Iterable[Namespace], user: User | None = None) -> None:

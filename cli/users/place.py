@@ -24,7 +24,7 @@ from allsource.cli.targets import (
 )
 from allsource.cli.users.cluster import FilesDecide, NoNode, UsersApi
 from allsource.cli.users.edit import UsersDocument
-from allsource.cli.users.files import Change, UsersFiles, document_of, edited, users_files_of
+from allsource.cli.users.files import Change, UnknownStyle, UsersFiles, document_of, edited, users_files_of
 from allsource.cli.web import web_of
 from allsource.config.schema import Settings
 from allsource.config.values import is_loopback, written_address
@@ -116,7 +116,7 @@ class UsersPlace:
             )
         unsent = files.with_edits(record) if files else []
         try:
-            after = edited(document_of(before), make, "the cluster's users file")
+            after = _edited_in_any_style(before, make)
         except click.UsageError:
             if files is None or not unsent:
                 raise
@@ -179,6 +179,14 @@ class UsersPlace:
         """See `UsersFiles.note_remaining_steps`."""
         if self.files is not None:
             self.files.note_remaining_steps()
+
+
+def _edited_in_any_style(before: UsersText, make: Change) -> UsersDocument:
+    """A file's aliases or brackets must not keep a command from revoking a token in the cluster."""
+    try:
+        return edited(document_of(before), make, "")
+    except UnknownStyle:
+        return edited(document_of(UsersText.of(before.facts)), make, "the cluster's users file")
 
 
 def _is_local(files: UsersFiles) -> bool:

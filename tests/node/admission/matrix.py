@@ -410,6 +410,8 @@ class Command(NamedTuple):
     """The code with which it may fail for a user who is allowed to run it."""
 
 
+_DECLARE = "namespaces add new --prefix new- --adopt"
+_ADD_USER = "users add new --role read"
 _JOIN = "cluster apply FILE --yes --no-wait"
 _LEAVE = "cluster remove joins --config FILE --yes --no-wait"
 
@@ -482,6 +484,17 @@ COMMANDS = [
     Command("checkpoint remove monday", OPS),
     Command("backup status", OPS),
     Command("namespaces list", EVERYBODY),
+    Command(_DECLARE, ADMIN),
+    Command("namespaces set new --bytes 1GiB", ADMIN, before=_DECLARE),
+    Command("namespaces remove new", ADMIN, before=_DECLARE),
+    Command("users list", ADMIN),
+    Command(_ADD_USER, ADMIN),
+    *(
+        Command(f"users {line}", ADMIN, before=_ADD_USER)
+        for line in ("grant new --role ops", "revoke new --role read", "limit new --inflight 5")
+    ),
+    Command("users rotate new", ADMIN, before=_ADD_USER),
+    Command("users remove new", ADMIN, before=_ADD_USER),
     Command("top", OPS | ADMIN),
     Command("cluster status --config FILE", EVERYBODY),
     Command("cluster cordon test --config FILE --no-wait", ADMIN),
@@ -507,9 +520,7 @@ WITH_FILES_ALONE = frozenset(
         *("init", "compile", "retention suspend", "backup list", "backup verify", "backup prune"),
         *("certs init", "certs node", "certs client"),
         *("certs new-authority", "certs drop-authority", "certs check"),
-        *("users add", "users rotate", "users remove", "users list", "users check"),
-        *("users grant", "users revoke", "users limit"),
-        *("namespaces add", "namespaces set", "namespaces remove"),
+        "users check",
     }
 )
 """Commands that send no request to a running cluster on behalf of a user."""

@@ -61,6 +61,16 @@ async def test_a_command_through_any_node_changes_all_nodes(cluster, tmp_path):
             await client.read_stream(USERS_STREAM)
 
 
+async def test_a_command_changes_users_whose_file_has_aliases(tmp_path):
+    root, shop, leaked = FIRST_USERS
+    async with UserCluster(
+        tmp_path / "old", size=1, users=(root, leaked, shop | {"grants": leaked["grants"]})
+    ) as one:
+        assert "*id" in one.file("n1").read_text()
+        await one.users("remove", "leaked", "root")
+        assert (await one.statuses(LEAKED), await one.statuses(SHOP)) == ({UNAUTHORIZED}, {OK})
+
+
 async def test_a_node_that_was_down_accepts_no_removed_user(cluster):
     await cluster.stop("n3")
     await cluster.users("remove", "leaked")
