@@ -48,6 +48,9 @@ OVERDUE_US = 1_000_000
 """A timer counts as overdue once it has been due for this long."""
 PAUSE_US = 1_000_000
 """The pause between two counts, and after a failure."""
+SLICE_US = 1_000
+"""Each kind of work, such as the firing of one namespace, begins no further page in a loop iteration after
+this time. Short pages thus share an iteration, and do not wait for one each."""
 OVERDUE_STREAMS_MAX = 256
 """The most streams of a partition and a namespace whose overdue timers are counted."""
 _NO_CLOCK = (
@@ -137,8 +140,8 @@ class Timers:
         self._failures = LogBackoff(clocks.steady_us)
         self._no_clock = LogBackoff(clocks.steady_us)
         self._partitions: dict[int, _Partition] = {}
-        self._turns: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """Each kind of work reads only one page of all partitions in a loop iteration."""
+        self._spent_us: defaultdict[object, int] = defaultdict(int)
+        """By the kind of work, how much of its `SLICE_US` it has used, in all partitions."""
         self._is_suspended: bool | None = None
         """None until a round has asked. False is final, because only a restore suspends timers."""
 
@@ -310,10 +313,17 @@ class Timers:
         """Call `step` with the commit index, in its turn. None if the replica is gone."""
 
         def read() -> T | None:
-            is_hosted = self._hosted.get(partition) is state.role[0]
-            return step(self._replica.commit_index(partition)) if is_hosted else None
+            if self._hosted.get(partition) is not state.role[0]:
+                return None
+            began_us = self._steady_us()
+            try:
+                return step(self._replica.commit_index(partition))
+            finally:
+                self._spent_us[kind] += self._steady_us() - began_us
+                if self._spent_us[kind] >= SLICE_US:
+                    asyncio.get_running_loop().call_soon(self._spent_us.pop, kind, 0)
 
-        async with self._turns[kind]:
+        while self._spent_us[kind] >= SLICE_US:  # noqa: ASYNC110
             await asyncio.sleep(0)
         return await self._background.run(read)
 
