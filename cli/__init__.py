@@ -12,7 +12,7 @@ Commands, by package:
 Shared code:
 - `app` dispatches and reports errors; `loop` runs the event loop
 - `options` has the conventions that all commands follow; `config_file` finds the config file
-- `targets` and `web` connect to a cluster, and `admin` calls its HTTP API
+- `targets` and `web` connect to a cluster, `admin` calls its HTTP API, and `users_api` its routes for users
 - `standalone` queries a store without nodes, which is a `database` or a `directory`; `database_rules` says
   which commands work on one; `server_quotas` refuses the quotas that `serve` cannot enforce
 - `control` runs nodes as local processes

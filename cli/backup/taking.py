@@ -28,7 +28,7 @@ from allsource.cli.control.status import ClusterStatus
 from allsource.cli.output import note
 from allsource.cli.output_disk import OutputDisk
 from allsource.cli.targets import Target
-from allsource.cli.users.cluster import ask_nodes, stored_in
+from allsource.cli.users_api import ask_nodes, stored_in
 from allsource.storage.files.disk_full import means_full
 from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable
 

@@ -3,7 +3,7 @@
 - `command` defines the subcommands of `users`, and `namespaces` those of `namespaces`.
 - `usage` is `namespaces list`. `contents` finds and erases what the nodes store under a prefix.
 - `edit` changes the file's text, and `grants` converts options to grants (both pure).
-- `place` decides whether a change goes to the `cluster`, or only to the `files`.
+- `place` decides whether a change goes to the cluster (`cli.users_api`), or only to the `files`.
 
 The meaning of a grant and its enforcement belong to `node.admission`.
 

@@ -22,9 +22,9 @@ from allsource.cli.targets import (
     nodes_in_environment,
     standalone_of,
 )
-from allsource.cli.users.cluster import FilesDecide, NoNode, UsersApi
 from allsource.cli.users.edit import UsersDocument
 from allsource.cli.users.files import Change, UnknownStyle, UsersFiles, document_of, edited, users_files_of
+from allsource.cli.users_api import FilesDecide, NoNode, UsersApi
 from allsource.cli.web import web_of
 from allsource.config.schema import Settings
 from allsource.config.values import is_loopback, written_address

@@ -15,6 +15,7 @@ from copy import replace
 from functools import lru_cache, partial
 from typing import Any
 
+from allsource.cluster.membership.status import TOKEN_OF
 from allsource.cluster.protocol.requests import (
     ChunkSlice,
     ClusterView,
@@ -36,7 +37,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.admission.authorization import may_append, refusal
 from allsource.node.admission.grants import Rights
-from allsource.node.admission.users import TOKEN_OF, User
+from allsource.node.admission.users import User
 from allsource.storage.model.chunks import Chunk, pack_chunks, pack_events, unpack_chunk
 from allsource.storage.model.deletion.deletions import record_in
 from allsource.storage.model.deletion.retention import policy_chunks, stored_policies

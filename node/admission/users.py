@@ -214,8 +214,6 @@ class Users:
         return now is before or now.rights.include(before.rights)
 
 
-TOKEN_OF = "An access token of {} expires"
-"""How the status warning for a user begins."""
 REVOKED = "# Revoked: the certificates of {}. Keep this line."
 """Takes the place of a removed user with certificates, so that no later one of that name accepts
 them. Users files have this text, so it must not change."""

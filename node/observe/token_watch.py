@@ -3,8 +3,7 @@
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from allsource.cluster.membership.status import ClusterWarning
-from allsource.node.admission.users import TOKEN_OF
+from allsource.cluster.membership.status import TOKEN_OF, ClusterWarning
 from allsource.storage.model.times import as_datetime
 
 NOTICE_S = 14 * 86_400
