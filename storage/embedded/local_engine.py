@@ -121,7 +121,7 @@ class LocalEngine(ABC):
     packed_max: int | None = None
     """`append` takes a part of more events without chunks, and packs them itself."""
     stores_runs = False
-    """Whether it stores runs of ids (rule 162). Otherwise it divides them into single events."""
+    """Whether it stores runs of ids (rule 163). Otherwise it divides them into single events."""
     poll_every_s = 1.0
     """How often subscriptions poll for events that other processes have appended."""
     may_lag = False

@@ -1,4 +1,4 @@
-"""Runs of ids, which let one part and one index row stand for up to 255 ids (rule 162). Pure.
+"""Runs of ids, which let one part and one index row stand for up to 255 ids (rule 163). Pure.
 
 The store indexes only the first id of a part, so each id that a caller gives begins one. But the ids of an
 `EventBatch` differ only in their last byte, which counts up. A *run* is a part whose ids do that. It begins
