@@ -8,19 +8,15 @@ import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from itertools import product
 from pathlib import Path
-from uuid import uuid4
 
 import httpx
 import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import until
-from allsource.client import Client, EventBatch, EventIdConflict, NewEvent
+from allsource.client import Client, NewEvent
 from allsource.config.version import VERSION
-from allsource.storage.files.format import read_format
-from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
 from integration.harness import (
     CLIENT_SECRET,
@@ -134,49 +130,6 @@ async def test_a_cluster_with_deletions_is_upgraded_and_rolled_back_node_by_node
                     await append_and_remove(cluster)
     assert await faults(cluster, writers.history) == []
     assert await what_remains(cluster) == {((8, None), (9, 2))}
-
-
-async def test_the_ids_of_a_batch_are_stored_once_throughout_an_upgrade(
-    clusters: Clusters, release: Build
-) -> None:
-    cluster = await clusters.adopt(clusters.config(3, partitions=3))
-    release.put_into(cluster)
-    await cluster.start_all()
-    streams = {partition_of(name, 3): name for name in "abcdefghij"}.values()
-    size, end_of_stored = 50, 0
-    batch = EventBatch("T", [b"1"] * (size * len(cluster.ids)), id=uuid4())
-
-    async def check_stored() -> None:
-        for stream, at in product(streams, range(size - 10, end_of_stored, size)):
-            for again in (batch[at], batch[at - 7 : end_of_stored + 1]):
-                with pytest.raises(EventIdConflict):
-                    await client.append(stream, again)
-
-    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
-        for node_id in cluster.ids:
-            for node in cluster.settings.nodes:
-                found = read_format(Path(node.data_dir))
-                assert found is not None
-                assert not found.has_format_6
-            assert await end(cluster, node_id) == 0
-            upgrade(cluster, node_id)
-            cluster.start(node_id)
-            await cluster.settled()
-            for stream in streams:
-                await client.append(stream, batch[end_of_stored : end_of_stored + size], end_of_stored)
-            end_of_stored += size
-            await check_stored()
-        await cluster.caught_up("n1", PATIENCE_S)
-        assert await end(cluster, "n1") == 0
-        await check_stored()
-        release.put_into(cluster, "n1")
-        cluster.start("n1")
-        await cluster.ended("n1", timeout_s=PATIENCE_S)
-        assert "start the newer version" in cluster.log("n1")
-        upgrade(cluster, "n1")
-        cluster.start("n1")
-        await cluster.settled()
-        await check_stored()
 
 
 async def test_nodes_of_both_releases_forward_http_requests_to_each_other(

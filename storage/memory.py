@@ -17,7 +17,7 @@ from uuid import uuid4
 import msgspec
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
-from allsource.storage.model.entry import FORMAT_WITH_RUNS, Entry, Place
+from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES, Entry, Place
 from allsource.storage.model.errors import CheckpointsUnsupported, Corrupt, StorageFault
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.index_rows import (
@@ -61,14 +61,14 @@ class _Undo(msgspec.Struct, frozen=True, gc=False):
 class MemoryStorage:
     """A `Storage` that keeps logs and indexes in memory."""
 
-    log_format_max = FORMAT_WITH_RUNS
+    log_format_max = FORMAT_WITH_ARCHIVES
 
     def __init__(
         self, *, cluster_id: str = "", node_id: str = "", partition_count: int = PARTITION_COUNT
     ) -> None:
         self.identity = Identity(cluster_id, node_id, uuid4().hex, 1)
         self.partition_count = partition_count
-        self.has_deletions = self.has_format_4 = self.has_format_5 = self.has_format_6 = False
+        self.has_deletions = self.has_format_4 = self.has_format_5 = False
         self._logs = [_MemoryLog(state=PartitionState(p)) for p in range(partition_count + 1)]
         self._meta: dict[str, bytes] = {}
         self._unsynced: list[list[_Undo]] = []
@@ -96,7 +96,6 @@ class MemoryStorage:
                     self.has_deletions |= entry.needs_deletions
                     self.has_format_4 |= entry.has_format_4
                     self.has_format_5 |= entry.has_format_5
-                    self.has_format_6 |= entry.has_format_6
         self._unsynced.append(undo)
 
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
@@ -186,9 +185,6 @@ class MemoryStorage:
 
     def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None:
         return self._log(partition).ids.get(first_event_id)
-
-    def places_of_appends(self, partition: int, first_event_ids: Sequence[bytes]) -> list[Place]:
-        return list(filter(None, map(self._log(partition).ids.get, first_event_ids)))
 
     def tag_head(self, partition: int, tag: str) -> TagHead | None:
         slices = self._log(partition).tags.get(tag)

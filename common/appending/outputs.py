@@ -25,13 +25,9 @@ from allsource.common.appending.causes import (
     with_cause,
 )
 from allsource.storage.model.answers import AppendedStream, AppendResult
-from allsource.storage.model.appends.append import (
-    STREAMS_MAX,
-    AppendRequest,
-    StreamCheck,
-    with_single_parts,
-)
+from allsource.storage.model.appends.append import STREAMS_MAX, AppendPart, AppendRequest, StreamCheck
 from allsource.storage.model.appends.append_fields import options_in
+from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import (
     EventIdConflict,
     OutcomeUnknown,
@@ -108,8 +104,7 @@ async def _stored_result(request: AppendRequest, send: Send, *, compress: bool) 
     def ask(some: AppendRequest) -> Awaitable[AppendResult]:
         return send(some._replace(parts=tuple([part._replace(expected=NEVER_MET) for part in some.parts])))
 
-    single = with_single_parts(request, compress=compress)
-    parts, labels = single.parts, single.labels
+    parts, labels = _one_event_each(request.parts, compress=compress), _labels_of_each(request)
     results: list[AppendResult] = []
     for at in range(0, len(parts), STREAMS_MAX):
         some = slice(at, at + STREAMS_MAX)
@@ -126,15 +121,15 @@ async def _append_each_once(request: AppendRequest, send: Send, *, compress: boo
     """
     if not request.parts:  # no stored event can show that an earlier batch has set some of the timers
         return await send_repeating_timers(request, set(), send)
-    single = with_single_parts(request, compress=compress)
-    parts, labels = single.parts, single.labels
+    parts = _one_event_each(request.parts, compress=compress)
+    labels = _labels_of_each(request)
     if len(parts) > STREAMS_MAX and _is_conditional(request):
         return await send(request)
     results: list[AppendResult] = []
     try:
         for at in range(0, len(parts), STREAMS_MAX):
             some = slice(at, at + STREAMS_MAX)
-            await _append_missing(single._replace(parts=parts[some], labels=labels[some]), send, results)
+            await _append_missing(request._replace(parts=parts[some], labels=labels[some]), send, results)
     except Rejected as error:
         if all(result.duplicate for result in results):
             raise
@@ -143,6 +138,27 @@ async def _append_each_once(request: AppendRequest, send: Send, *, compress: boo
             reason=error.code,
         ) from error
     return _combined(results)
+
+
+def _one_event_each(parts: Sequence[AppendPart], *, compress: bool) -> tuple[AppendPart, ...]:
+    split: list[AppendPart] = []
+    for part in parts:
+        split += [
+            AppendPart(
+                part.stream, ANY if number else part.expected, pack_chunks([event], compress=compress)
+            )
+            for number, event in enumerate(unpack_chunks(part.chunks))
+        ] or [part]  # the node rejects a part without events
+    return tuple(split)
+
+
+def _labels_of_each(request: AppendRequest) -> tuple[tuple[str, ...], ...]:
+    """`request.labels` for the parts of `_one_event_each`."""
+    return tuple(
+        labels
+        for part, labels in zip(request.parts, request.labels, strict=bool(request.labels))
+        for _ in range(sum(chunk.count for chunk in part.chunks) or 1)
+    )
 
 
 def _is_conditional(request: AppendRequest) -> bool:

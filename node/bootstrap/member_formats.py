@@ -24,7 +24,6 @@ from allsource.storage.model.entry import (
     FORMAT_WITH_ARCHIVES,
     FORMAT_WITH_DELETIONS,
     FORMAT_WITH_LABELS,
-    FORMAT_WITH_RUNS,
 )
 from allsource.storage.model.errors import Unavailable, UpgradeRequired
 
@@ -59,8 +58,6 @@ class MemberFormats:
         )
 
     def _stored_format(self) -> int:
-        if self._store.has_format_6:
-            return FORMAT_WITH_RUNS
         if self._store.has_format_5:
             return FORMAT_WITH_ARCHIVES
         if self._store.has_format_4:

@@ -73,7 +73,7 @@ from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.appends.append import partition_of_append
 from allsource.storage.model.appends.append_fields import NO_OPTIONS, options_in, options_of
-from allsource.storage.model.entry import FORMAT_WITH_LABELS, FORMAT_WITH_RUNS
+from allsource.storage.model.entry import FORMAT_WITH_LABELS
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded, QueueFull
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.labels import Match
@@ -247,15 +247,13 @@ class Service:
 
     def _partition_of_append(self, request: AppendRequest, is_trusted: bool) -> int:
         """The append's partition. Raises the reason if it may not write to its system stream, or use
-        log format 4 or 6, now."""
+        log format 4, now."""
         partition = partition_of_append(request, self._partition_count)
         if options_of(request) != NO_OPTIONS:
             for field in options_in(request):
                 name = field.format_4
                 if name and (too_early := self._upgrades.refusal(FORMAT_WITH_LABELS, f"storing {name}")):
                     raise too_early
-            if request.has_runs and (too_early := self._upgrades.refusal(FORMAT_WITH_RUNS, "a run of ids")):
-                raise too_early
         if request.firing is not None and not is_trusted:
             raise InvalidRequest("only a node can fire timers")
         if partition == self._partition_count and not is_trusted and (stream := system_stream_of(request)):

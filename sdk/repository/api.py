@@ -334,7 +334,6 @@ class EventStreamRepository:
             rows=rows,
             packed_max=self._engine.packed_max,
             given_timers=given,
-            allows_runs=type(parts) in (list, tuple) and len(parts) == 1,
         )
         if timestamp is not None:
             request = queries.with_timestamp(request, timestamp)

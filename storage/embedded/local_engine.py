@@ -36,7 +36,6 @@ from allsource.storage.model.appends.append import (
     partition_of_append,
     policies_set_by,
     policy_request,
-    with_single_parts,
     without_creating_reserved,
 )
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
@@ -120,8 +119,6 @@ class LocalEngine(ABC):
     """`append` takes plain chunks."""
     packed_max: int | None = None
     """`append` takes a part of more events without chunks, and packs them itself."""
-    stores_runs = False
-    """Whether it stores runs of ids (rule 163). Otherwise it divides them into single events."""
     poll_every_s = 1.0
     """How often subscriptions poll for events that other processes have appended."""
     may_lag = False
@@ -267,8 +264,6 @@ class LocalEngine(ABC):
         """Validate a client's append as a node does, and store it."""
         if partition == self.partition_count:  # only a cluster has the control partition
             raise reserved_refused(request.parts[0].stream)
-        if request.has_runs and not self.stores_runs:
-            request = with_single_parts(request, compress=False)
         checked = check_append(without_creating_reserved(request), self._request_limits)
         if any(is_unlisted(part.stream) for part in request.parts):
             return await self._append_own(request)
@@ -281,8 +276,6 @@ class LocalEngine(ABC):
     def _validated(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]] = ()
     ) -> ValidAppend:
-        if request.has_runs and not self.stores_runs:
-            request, events = with_single_parts(request, compress=False), ()
         count = self.partition_count
         partition = partition_of_append(request, count)
         if partition == count:  # at most a format-1 stream, which was hashed like any name

@@ -172,7 +172,6 @@ class LogEngine(LocalEngine):
     """Keeps the events in the logs of a `Storage`."""
 
     packed_max: int | None = CHUNK_EVENTS_MAX
-    stores_runs = True
     maintains = True
     """Whether its background work starts when it opens."""
     description = "the store in memory"

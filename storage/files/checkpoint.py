@@ -112,7 +112,6 @@ def marked(source: Format, incarnation: int) -> Format:
         has_deletions=source.has_deletions,
         has_format_4=source.has_format_4,
         has_format_5=source.has_format_5,
-        has_format_6=source.has_format_6,
         has_backlog=source.has_backlog,
     )
 

@@ -120,20 +120,14 @@ class DataDirectory:
         fsync_directory(self.path)
 
     def raise_format(
-        self,
-        *,
-        has_deletions: bool = False,
-        has_format_4: bool = False,
-        has_format_5: bool = False,
-        has_format_6: bool = False,
+        self, *, has_deletions: bool = False, has_format_4: bool = False, has_format_5: bool = False
     ) -> None:
-        """Durably raise the format, before the first record of log format 3 to 6 is written."""
+        """Durably raise the format, before the first record of log format 3, 4 or 5 is written."""
         raised = replace(
             self.format,
             has_deletions=has_deletions or self.format.has_deletions,
             has_format_4=has_format_4 or self.format.has_format_4,
             has_format_5=has_format_5 or self.format.has_format_5,
-            has_format_6=has_format_6 or self.format.has_format_6,
         )
         self._write_format(raised)
 

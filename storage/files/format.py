@@ -23,16 +23,12 @@ _WITH_ARCHIVES = 8
 """Likewise for log format 5."""
 _WITH_BACKLOG = 16
 """Added only while label rows may be missing (`storage.rocksdb.label_backlog`)."""
-_WITH_RUNS = 32
-"""Added once the store holds a record of log format 6."""
 _SWITCHING = 100
 """Higher than any release reads, so that none opens a database whose files are being replaced."""
 _BEFORE_ARCHIVES = _CHECKPOINT + _WITH_DELETIONS + _WITH_LABELS
 _BEFORE_BACKLOG = _BEFORE_ARCHIVES + _WITH_ARCHIVES
-_BEFORE_RUNS = _BEFORE_BACKLOG + _WITH_BACKLOG
-FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _BEFORE_RUNS + _WITH_RUNS
+FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _BEFORE_BACKLOG + _WITH_BACKLOG
 _FEATURES = (
-    ("has_format_6", _WITH_RUNS, _BEFORE_RUNS),
     ("has_backlog", _WITH_BACKLOG, _BEFORE_BACKLOG),
     ("has_format_5", _WITH_ARCHIVES, _BEFORE_ARCHIVES),
     ("has_format_4", _WITH_LABELS, _CHECKPOINT + _WITH_DELETIONS),
@@ -84,8 +80,6 @@ class Format:
     has_format_4: bool = False
     """Likewise."""
     has_format_5: bool = False
-    """Likewise."""
-    has_format_6: bool = False
     """Likewise."""
     has_backlog: bool = False
     """Likewise, but it is cleared again."""

@@ -34,7 +34,6 @@ Modules
     history        which continuation of a restored or recovered log a position belongs to
     identity       the identity of a data directory
     streams        `EventStream`: one stream as an aggregate
-    id_runs        the ids of a batch that share a part and an index row
     index_rows     the rows that the indexes should hold
     lookups        counts the work of fetching large entries for small records
     recent         a bounded cache of recently used values

@@ -137,9 +137,6 @@ class LockedState:
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return None if first_event_id in self.unused_ids else self.known
 
-    def places_of_run(self, ids: Sequence[bytes]) -> list[Place]:
-        raise AssertionError("`LocalEngine` has divided the runs into single events")
-
     def has_expired(self, place: Place, unless_kept: bool = False) -> bool:
         return False  # `Appending` forgets an expired append, and decides again
 

@@ -54,12 +54,11 @@ _TERMS = f"""
     SELECT log_index, term, CASE WHEN kind = {GAP} THEN record END FROM log
     WHERE partition_id = $1 AND opens_term ORDER BY 1
 """
-_STORED_FORMAT_5, STORED_FORMAT_MAX = 6, 7
+STORED_FORMAT_MAX = FORMAT_WITH_LABELS + 2
 """`store.log_format` is 2, plus 1 once a node's log has deletions, plus 2 once the schema has labels. It is
-6 once a node's log has format 5, and 7 for format 6. A process refuses a higher number than it knows."""
-HAS_FORMAT_5 = f"log_format >= {_STORED_FORMAT_5}"
-HAS_FORMAT_6 = f"log_format = {STORED_FORMAT_MAX}"
-_RAISE_FORMAT_TO = "UPDATE store SET log_format = greatest(log_format, $1)"
+6 once a node's log has format 5. A process refuses a schema with a higher number than it knows."""
+HAS_FORMAT_5 = f"log_format = {STORED_FORMAT_MAX}"
+_RAISE_TO_FORMAT_5 = f"UPDATE store SET log_format = {STORED_FORMAT_MAX}"
 HAS_DELETIONS = f"log_format NOT IN ({FORMAT}, {FORMAT_WITH_LABELS})"
 HAS_LABELS = f"log_format >= {FORMAT_WITH_LABELS}"
 RAISE_FORMAT = f"UPDATE store SET log_format = log_format + 1 WHERE NOT {HAS_DELETIONS}"
@@ -161,10 +160,8 @@ async def write(connection: Any, incarnation: int, layer: Layer, log_ids: Mappin
     await connection.execute(WRITE, incarnation, *_arguments(layer, log_ids))
     if layer.has_format_4:
         await _write_labels(connection, layer, log_ids)
-    if layer.has_format_5 or layer.has_format_6:  # and so `has_format_4`
-        await connection.execute(
-            _RAISE_FORMAT_TO, STORED_FORMAT_MAX if layer.has_format_6 else _STORED_FORMAT_5
-        )
+    if layer.has_format_5:  # and so `has_format_4`
+        await connection.execute(_RAISE_TO_FORMAT_5)
     if layer.rewritten_size:
         await _rewrite(connection, layer, log_ids)
 

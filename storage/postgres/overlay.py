@@ -125,8 +125,6 @@ class Layer:
     """Whether it holds a record with labels, or removes entries from a store that has such records."""
     has_format_5: bool = False
     """Whether it holds the store's first record of log format 5."""
-    has_format_6: bool = False
-    """Likewise for log format 6."""
 
     def __bool__(self) -> bool:
         return bool(self.partitions or self.meta)

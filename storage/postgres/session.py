@@ -39,7 +39,7 @@ from allsource.storage.postgres.failures import (
 )
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter, tag_key
 from allsource.storage.postgres.log_copy import LogCopy
-from allsource.storage.postgres.log_tables import HAS_DELETIONS, HAS_FORMAT_5, HAS_FORMAT_6, HAS_LABELS
+from allsource.storage.postgres.log_tables import HAS_DELETIONS, HAS_FORMAT_5, HAS_LABELS
 from allsource.storage.postgres.migrate import LOCK_TIMEOUT_S, SchemaOwner
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
@@ -80,7 +80,6 @@ class Session:
     has_format_4: bool
     """Likewise for log format 4."""
     has_format_5: bool
-    has_format_6: bool
     has_dropped: bool
     """Whether a partition's log had ever been dropped by then."""
 
@@ -126,13 +125,8 @@ class Session:
 
     async def _load(self, connection: Any, partitions: int) -> None:
         commits = await connection.fetch("SELECT partition_id, commit_index FROM hard_states")
-        (
-            self.has_deletions,
-            self.has_format_4,
-            self.has_format_5,
-            self.has_format_6,
-        ) = await connection.fetchrow(
-            f"SELECT {HAS_DELETIONS}, {HAS_LABELS}, {HAS_FORMAT_5}, {HAS_FORMAT_6} FROM store"
+        self.has_deletions, self.has_format_4, self.has_format_5 = await connection.fetchrow(
+            f"SELECT {HAS_DELETIONS}, {HAS_LABELS}, {HAS_FORMAT_5} FROM store"
         )
         self._log_ids = await read_log_ids(connection, partitions + 1)
         self.has_dropped = any(log_id != partition for partition, log_id in self._log_ids.items())

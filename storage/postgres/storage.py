@@ -27,7 +27,7 @@ from typing import Any
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
 from allsource.storage.model.entry import (
-    FORMAT_WITH_RUNS,
+    FORMAT_WITH_ARCHIVES,
     Entry,
     Part,
     Place,
@@ -138,8 +138,7 @@ class PostgresStorage:
         self.has_deletions = session.has_deletions
         self.has_format_4 = session.has_format_4
         self.has_format_5 = session.has_format_5
-        self.has_format_6 = session.has_format_6
-        self.log_format_max = FORMAT_WITH_RUNS
+        self.log_format_max = FORMAT_WITH_ARCHIVES
         self._removals = int(self.has_deletions or session.has_dropped)
         """Counts the calls that removed data. An earlier process may have left some in the files."""
         self._log_purged = self._events_purged = 0
@@ -193,8 +192,6 @@ class PostgresStorage:
                 self.has_format_4 = layer.has_format_4 = True
             if entry.has_format_5 and not self.has_format_5:
                 self.has_format_5 = layer.has_format_5 = True
-            if entry.has_format_6 and not self.has_format_6:
-                self.has_format_6 = layer.has_format_6 = True
 
     def _allow_deletions(self) -> None:
         if not self.has_deletions:
@@ -506,9 +503,6 @@ class PostgresStorage:
                 log_indexes.place_of_append, partition, first_event_id, overlay.bound
             )
         return None if place is None or overlay.is_removed(IDS, (first_event_id, *place)) else place
-
-    def places_of_appends(self, partition: int, first_event_ids: Sequence[bytes]) -> list[Place]:
-        return list(filter(None, [self.place_of_append(partition, each) for each in first_event_ids]))
 
     def slices(
         self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int

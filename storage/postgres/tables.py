@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from allsource.storage.model.chunks import Chunk, unpack_chunks
 from allsource.storage.model.entry import Mark, Part, is_filler
 from allsource.storage.model.events import JSON, Event
-from allsource.storage.model.partition import ID_RUNS_MARK, TIMER_MARKS, tag_of
+from allsource.storage.model.partition import TIMER_MARKS, tag_of
 from allsource.storage.postgres.log_tables import RAISE_FORMAT_FOR_LABELS
 
 _APPENDED = """
@@ -281,7 +281,7 @@ class Recording:
             self.size += sum([chunk.raw_size for chunk in chunks])
             position += part.count
         for name, mark_position, generation in marks:
-            if not name.startswith((TIMER_MARKS, ID_RUNS_MARK)):  # they only index a log
+            if not name.startswith(TIMER_MARKS):  # they only index a log
                 self._marks[partition, name] = (mark_position, generation, first_position)
         self.end(partition, position - 1, timestamp_us)
 

@@ -12,7 +12,6 @@ Modules
     searching     fills a page through the index of labels
     committed     finds the end of a stream or tag as of a log index or a time
     ids           finds events by their id
-    id_places     locates the append that has an id, also within a run
     timers        finds a stream's timers, and the streams that are due
     timer_shares  reads the streams that are due by namespace
     taking        finds the types of the events that a deletion takes

@@ -12,13 +12,10 @@ from allsource.storage.model.appends.kept_ids import keeps_ids
 from allsource.storage.model.deletion.deleted_parts import SKIPPED_TYPE, DeletedPart
 from allsource.storage.model.deletion.deletions import INTACT
 from allsource.storage.model.deletion.views import DeletionView
-from allsource.storage.model.entry import Entry, Part, Place, has_runs
-from allsource.storage.model.id_runs import single_parts
-from allsource.storage.model.lookups import Lookups
+from allsource.storage.model.entry import Entry, Part, Place
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.reading.committed import are_expired, last_record_by
-from allsource.storage.reading.id_places import IdPlaces
 
 WORK_BYTES = 2 << 20
 """The entry memory that one page examines."""
@@ -69,7 +66,6 @@ class DeletedScan:
         self._deletions, self._window_start_us = deletions, window_start_us
         self._expired = DeletionView(log, partition, last_record_by(log, partition, window_start_us))
         self._so_far = so_far
-        self._places = IdPlaces(log, partition, Lookups(log, partition))
         self._step_end = deletions.end_of_step()
         self.is_paused = False
         """Whether the step has ended before the page."""
@@ -90,7 +86,8 @@ class DeletedScan:
                 continue
             is_wanted = found.number >= first and stream[:1] != SYSTEM_PREFIX and stream.startswith(prefix)
             if is_wanted and self._deletions.state_of(stream) is not INTACT:
-                rows += [(stream, deleted) for deleted in self._remembered(found)]
+                if (deleted := self._remembered(found)) is not None:
+                    rows.append((stream, deleted))
                 if self.is_paused:
                     return found.number
                 streams.add(stream)
@@ -100,26 +97,22 @@ class DeletedScan:
         self.is_paused = self._deletions.work + self._expired.work > self._step_end
         return self.is_paused
 
-    def _remembered(self, found: _Found) -> list[DeletedPart]:
-        """The part's row, or one for each deleted event of a run. Empty if the step pauses first."""
+    def _remembered(self, found: _Found) -> DeletedPart | None:
+        """The part's row. None if it has none, or if the step pauses before that is known."""
         part, place = found.part, Place(found.entry.index, found.ordinal)
-        first_version = self._deletions.state_of(part.stream).first_version
-        if first_version <= part.first_version or part.types == (SKIPPED_TYPE,):
-            return []
+        events = min(part.count, self._deletions.state_of(part.stream).first_version - part.first_version)
+        if events <= 0 or part.types == (SKIPPED_TYPE,):
+            return None
         has_expired = self._so_far.has_expired
         if keeps_ids(found.entry.appends[found.ordinal].marks):
             has_expired[place] = False
         elif place not in has_expired:
             self._check_expiry(place, found.entry.appends[found.ordinal].parts)
         if self.is_paused or has_expired[place]:
-            return []
-        parts = single_parts(part) if has_runs(found.entry.appends[found.ordinal].marks) else [part]
-        return [
-            DeletedPart(each.first_version, events, each.first_id, each.types)
-            for each in parts
-            if (events := min(each.count, first_version - each.first_version)) > 0
-            and self._places.place_of(each.first_id) == place
-        ]
+            return None
+        if self._log.place_of_append(self._partition, part.first_id) != place:
+            return None
+        return DeletedPart(part.first_version, events, part.first_id, part.types)
 
     def _check_expiry(self, place: Place, parts: Sequence[Part]) -> None:
         """Record whether an append has expired, or pause after at least one more of its parts."""

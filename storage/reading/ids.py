@@ -1,9 +1,8 @@
 """Finds the events of a partition that have a given id.
 
-The index of ids exists to recognize a retry, so it finds only the first id of each part, and the ids of
-runs. `ids_page` asks only that index. `IdLookup` finds any other event by a scan, newest first, of which
-each page does a bounded share.
-The scan compares a part's first id in its head, and searches a chunk's bytes before it decodes them.
+The index of ids exists to recognize a retry, so it holds only the first id of each part. `ids_page` asks
+only that index. `IdLookup` finds any other event by a scan, newest first, of which each page does a bounded
+share. The scan compares a part's first id in its head, and searches a chunk's bytes before it decodes them.
 
 A match does not end a page. The reader may not be allowed to see it, and must not learn its position.
 """
@@ -15,12 +14,10 @@ from allsource.storage.model.appends.stored_ids import IdsPage, IdsPageBuilder, 
 from allsource.storage.model.chunks import PLAIN, unpack_chunk
 from allsource.storage.model.deletion.views import DeletionRecords
 from allsource.storage.model.entry import GAP, Entry, LocatedPart, Place, StoredAppend
-from allsource.storage.model.id_runs import is_later_in_run
-from allsource.storage.model.lookups import STEP_WORK, Lookups
+from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.timer_state.timer_scan import finished
 from allsource.storage.reading.committed import began_with_kept_ids, was_deleted_by
 from allsource.storage.reading.entries import RecentEntries
-from allsource.storage.reading.id_places import IdPlaces
 from allsource.storage.reading.runs import PageBuilder
 from allsource.storage.reading.timers import timers_at
 
@@ -44,17 +41,13 @@ def ids_page(
     page, records = IdsPageBuilder(request, partition), DeletionRecords(log, partition)
     appends: dict[Place, StoredAppend | None] = {}
     fetched: dict[int, Entry] = {}
-    places = IdPlaces(log, partition, records.lookups)
     for event_id in request.ids:
-        is_spent = records.lookups.work > STEP_WORK  # never before the first id
-        place = places.place_of(event_id)
-        if is_spent and place not in appends:
-            break
+        place = log.place_of_append(partition, event_id)
         if place is None or place.index > bound:
             page.add(None)
             continue
         if place not in appends:
-            if page.is_full:
+            if page.is_full or records.lookups.work > STEP_WORK:
                 break
             if place.index not in fetched:
                 [fetched[place.index]] = entries.at(partition, [place.index])
@@ -81,16 +74,12 @@ class IdLookup:
 
     def first_page(self, last: int) -> int:
         """Ask the index, and scan the newest events up to position `last`. Returns the same as `scan`."""
-        place = IdPlaces(self._log, self._partition, Lookups(self._log, self._partition)).place_of(self._id)
+        place = self._log.place_of_append(self._partition, self._id)
         if place is not None and place.index <= self._bound:
             [entry] = self._log.entries_at(self._partition, [place.index])
             for located in entry.located_parts():
-                part = located.part
-                if part.chunks and part.first_id == self._id:
+                if located.part.first_id == self._id and located.part.chunks:
                     self._add(entry, located, 0)
-                elif part.chunks and is_later_in_run(part.first_id, part.count, self._id):
-                    for offset in self._offsets(entry, located):
-                        self._add(entry, located, offset)
         self._work_left = min(WORK_BYTES, FIRST_PAGES_WORK_BYTES // self._log.partition_count)
         return self.scan(last)
 

@@ -15,9 +15,8 @@ from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.deletion.deletions import Deletion, DeletionState, bitmaps_of, record_in
 from allsource.storage.model.deletion.taken import Taken
 from allsource.storage.model.deletion.views import DeletionRecords, head_of
-from allsource.storage.model.entry import Entry, NewAppend, Part, Place, has_runs
+from allsource.storage.model.entry import Entry, NewAppend, Part, Place
 from allsource.storage.model.history import Lineage, current_history
-from allsource.storage.model.id_runs import known_ids
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
@@ -28,7 +27,6 @@ from allsource.storage.model.timer_state.timer_scan import Pausing, finished
 from allsource.storage.pacing import pacer_of
 from allsource.storage.reading.committed import began_with_kept_ids, was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
-from allsource.storage.reading.id_places import IdPlaces
 from allsource.storage.reading.taking import TakingScan
 from allsource.storage.reading.timers import DecodedRecords, record_at
 
@@ -57,7 +55,6 @@ class LogView:
         "_lineage",
         "_marks",
         "_parts",
-        "_places",
         "_records",
         "_scans",
         "_tagged",
@@ -107,7 +104,6 @@ class LogView:
         self.lookups = self._records.lookups
         """Fetches every entry that the view reads. While it has a limit, a lookup can raise
         `LimitReached`."""
-        self._places = IdPlaces(indexes, partition, self.lookups)
         self._decoded = DecodedRecords(indexes, partition, self.lookups)
         self.timer_bytes = 0
         """See `timer_records.TimerLog.timer_bytes`."""
@@ -217,15 +213,11 @@ class LogView:
         return None
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
-        """See `decision.DecisionLog.place_of_append`."""
-        return self._ids.get(first_event_id) or self._places.place_of(first_event_id)
-
-    def places_of_run(self, ids: Sequence[bytes]) -> list[Place]:
-        """See `decision.DecisionLog.places_of_run`."""
-        places = self._indexes.places_of_appends(self.partition, ids)
-        places += [self._ids[each] for each in self._ids.keys() & ids] if self._ids else []
-        first = self._places.place_of(ids[0])  # a stored run can begin earlier
-        return places if first is None else [*places, first]
+        """Where the append is that has a part with this first event id, or None."""
+        place = self._ids.get(first_event_id)
+        if place is None:
+            place = self._indexes.place_of_append(self.partition, first_event_id)
+        return place
 
     def has_expired(self, place: Place, unless_kept: bool = False) -> bool:
         """See `decision.DecisionLog.has_expired`."""
@@ -269,8 +261,6 @@ class LogView:
             if name.startswith(DELETION_MARKS):
                 self._deleted(new.data[0], index)
         if new.append.marks:
-            for part in new.append.parts if has_runs(new.append.marks) else ():
-                ids.update(dict.fromkeys(known_ids(part.first_id, part.count), place))
             for record in new.append.timers:
                 self._timers[record.mark] = record.content, place
 
@@ -328,7 +318,6 @@ class LogView:
         self._timers.clear()
         self._decoded.clear()
         self._records.clear()
-        self._places.clear()
         self._ids.clear()
         self._parts.clear()
         self._is_ahead = False

@@ -21,7 +21,7 @@ from allsource.storage.model.entry import (
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.index_rows import Row, label_digest, label_rows, removed_rows
 from allsource.storage.model.log import PartitionWrite, StreamHead, progress_key
-from allsource.storage.model.partition import ID_RUNS_MARK, tag_of
+from allsource.storage.model.partition import tag_of
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.structs import NativeStruct
 from allsource.storage.rocksdb import keys
@@ -82,7 +82,7 @@ class RowBuilder:
         self.heads: dict[bytes, StreamHead | None] = {}
         """The new heads by key, where known without a read. None invalidates a cached head."""
         self.needs_deletions = False
-        self.has_format_4 = self.has_format_5 = self.has_format_6 = False
+        self.has_format_4 = self.has_format_5 = False
         self.labels_left = -1
         """How many more labels the batch may index, or -1 for all."""
         self.unindexed: list[Entry] = []
@@ -154,8 +154,6 @@ class RowBuilder:
                     labels += len(part.labels)
                 number += 1
             for name, position, generation in append.marks:
-                if name == ID_RUNS_MARK:
-                    self.has_format_6 |= entry.has_format_6
                 put(
                     prefix + name.encode() + b"\0" + place,
                     keys.pack_move(position, generation),

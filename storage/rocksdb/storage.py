@@ -27,7 +27,7 @@ from allsource.storage.files.site import is_overwritten, renew_marker, site_of
 from allsource.storage.interface import Refusal
 from allsource.storage.migration.format1_directory import ConvertedCopy, migrated
 from allsource.storage.model.entry import (
-    FORMAT_WITH_RUNS,
+    FORMAT_WITH_ARCHIVES,
     Configuration,
     Entry,
 )
@@ -78,7 +78,7 @@ class RocksStorage(RocksReader):
     """A `Storage` in RocksDB: it opens, writes and closes the database that its base class reads. See
     `storage.interface` for the guarantees of its methods."""
 
-    log_format_max = FORMAT_WITH_RUNS
+    log_format_max = FORMAT_WITH_ARCHIVES
 
     def __init__(
         self,
@@ -121,7 +121,6 @@ class RocksStorage(RocksReader):
             self.has_deletions = self._directory.format.has_deletions
             self.has_format_4 = self._directory.format.has_format_4
             self.has_format_5 = self._directory.format.has_format_5
-            self.has_format_6 = self._directory.format.has_format_6
             self._open_or_repair(options, read_only=read_only)
         except BaseException:
             self._directory.release()
@@ -342,9 +341,6 @@ class RocksStorage(RocksReader):
         if new.has_format_5 and not self.has_format_5:
             self._directory.raise_format(has_format_5=True)
             self.has_format_5 = True
-        if new.has_format_6 and not self.has_format_6:
-            self._directory.raise_format(has_format_6=True)
-            self.has_format_6 = True
 
     def _batch_if_truncating(self, writes: Sequence[PartitionWrite]) -> NotingBatch | None:
         """A truncated entry can hold a copy of data that is erased later."""

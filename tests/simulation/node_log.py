@@ -25,9 +25,6 @@ class NodeLog:
     def pressure(self) -> Refusal | None:
         return Refusal(DiskFull, "no room") if self._node.is_full else None
 
-    has_format_6 = False
-    """The simulation's clients send no runs of ids."""
-
     @property
     def has_deletions(self) -> bool:
         return self._node.disk.has_deletions

@@ -16,7 +16,6 @@ from allsource import EventStreamRepository
 from allsource.common.appending.outputs import batch_handler
 from allsource.common.subscriptions.subscription import Subscription
 from allsource.storage.model.answers import Removals, StreamAppend, removals_of
-from allsource.storage.model.batches import EventBatch
 from allsource.storage.model.deletion.deletions import record_of
 from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
@@ -121,16 +120,6 @@ class DeletionContract:
             yield events
 
     # -- the three operations
-
-    async def test_a_truncated_run_of_a_batch_is_compared_by_what_is_left(self, store: Store) -> None:
-        batch = EventBatch(["A", "B"] * 10, [b"1"] * 20, id=bytes(16))
-        await store.events.append("a", batch[:19])
-        await store.events.truncate("a", 18)
-        await store.settle()
-        assert (await store.events.append("a", batch[:19])).duplicate
-        with pytest.raises(EventIdConflict) as raised:
-            await store.events.append("a", batch[1:])
-        assert [row[:2] for row in raised.value.details["stored"]] == [[at, at + 2] for at in range(18)]
 
     async def test_a_stream_can_have_any_number_of_erased_ranges(self, store: Store) -> None:
         events, count = store.events, 6000

@@ -66,36 +66,6 @@ class RepeatContract:
             await events.append("a", batch[2:])
         assert (await events.append("a", batch[4:])).streams == (("a", 5, 6),)
 
-    @pytest.mark.parametrize(
-        "stored", [slice(600), slice(14, 300), slice(257, 290), slice(40, 41)], ids=str
-    )
-    async def test_each_id_of_a_batch_is_known_and_no_other(self, events, stored):
-        batch = EventBatch(["A", "B"] * 300, [b"%d" % row for row in range(600)], id=uuid4())
-        first = await events.append("a", batch[stored], labels=["ada"])
-        again = first._replace(duplicate=True)
-        for same in (batch[stored], list(batch[stored])):
-            assert await events.append("a", same, labels=["ada"]) == again
-        versions = enumerate(batch.ids[stored], 1)
-        assert await events.lookup("a", batch.ids) == {each: (at, at, again) for at, each in versions}
-        for overlapping in (batch[1:], batch[stored.stop - 1 :], [*own(1), batch[stored.stop - 1]]):
-            with pytest.raises(EventIdConflict):
-                await events.append("a", overlapping)
-        for rest in filter(None, (batch[stored.stop :], batch[: stored.start or 0])):
-            assert not (await events.append("a", rest)).duplicate
-        assert (await events.stream_info("a")).current_version == len(batch)
-
-    async def test_slices_in_flight_together_store_a_common_id_once(self, events):
-        batch = EventBatch("Noted", [b"1"] * 60, id=uuid4())
-        attempts = [events.append("a", some) for some in (batch[:40], batch[35], batch[33:], batch[20:36])]
-        outcomes = await asyncio.gather(*attempts, return_exceptions=True)
-        assert [type(each) for each in outcomes].count(EventIdConflict) == len(attempts) - 1
-
-    async def test_a_batch_handler_stores_only_the_new_events_of_a_batch(self, events):
-        batch = EventBatch("Noted", [b"1"] * 60, id=uuid4())
-        await events.append("a", batch[:40])
-        with batch_handler():
-            assert (await events.append("a", batch[17:])).streams == (("a", 18, 60),)
-
     async def test_appends_in_flight_together_store_a_common_id_once(self, events):
         (common,) = own(1)
         attempts = [events.append("a", [*own(count % 3), common]) for count in range(1, 7)]

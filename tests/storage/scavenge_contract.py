@@ -21,7 +21,6 @@ from allsource.storage.model.appends.decision import (
     decide,
     skipped_versions,
 )
-from allsource.storage.model.batches import EventBatch
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.cleanup import scavenge
 from allsource.storage.model.cleanup.scavenge import Scavenge, ScavengeProgress, progress_of
@@ -30,7 +29,6 @@ from allsource.storage.model.entry import EVENTS, GAP, NOOP, Mark, NewAppend, de
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of, tag_of
-from allsource.storage.model.queries import append_request
 from allsource.storage.reading.log_view import LogView
 from tests.storage.contract import LABELS, PARTITIONS, P
 from tests.storage.timer_log_contract import TimerLogContract
@@ -41,10 +39,6 @@ STREAMS += [f"a{{{TAG}}}", f"b{{{TAG}}}"]
 A, B = STREAMS[:2]
 NEVER, ALWAYS = 0, INDEX_MAX
 """Values for `forget_until_us`."""
-
-
-def request_with_runs(stream, batch):
-    return append_request("events", [(stream, batch, "any")], compress=True, allows_runs=True)
 
 
 class Writer:
@@ -211,49 +205,6 @@ class ScavengeContract(TimerLogContract):
             assert writer.summary() == before
             check_lookups(storage)
         assert GAP in {entry.kind for entry in writer.entries()}
-
-    @pytest.mark.parametrize("seed", range(2))
-    def test_an_id_of_a_batch_is_stored_once_however_it_comes_again(self, storage, seed):
-        writer = Writer(storage, seed)
-        random, stored = writer.random, set()
-        batch = EventBatch("Tested", [b"1"] * 600, id=random.randbytes(16))
-        for step in range(60):
-            start = random.randrange(len(batch))
-            some = batch[start : start + random.choice((1, 2, 9, 20, 40, 300))]
-            request = request_with_runs(random.choice(STREAMS), some if step % 3 else list(some))
-            is_new = stored.isdisjoint(some.ids)
-            assert isinstance(writer.decide(request), NewAppend if is_new else DuplicateIds)
-            if is_new:
-                writer.write(request)
-                stored.update(some.ids)
-            if step % 20 == 19:
-                writer.remove(deletions.deletion(random.choice(STREAMS)))
-                writer.scavenge(NEVER)
-        assert storage.has_format_6
-        assert set(filter(writer.log.place_of_append, batch.ids)) == stored
-        check_lookups(storage)
-
-    def test_a_forgotten_run_frees_its_ids_and_leaves_a_gap(self, storage):
-        writer, batch = Writer(storage), EventBatch("Tested", [b"1"] * 40, id=bytes(16))
-        for request in (writer.request(A), request_with_runs(A, batch), writer.request(A)):
-            writer.write(request)
-        writer.remove(deletions.deletion(A))
-        writer.window_start_us = ALWAYS
-        writer.write(request_with_runs(B, [batch[20]]), request_with_runs(STREAMS[2], batch[33:]))
-        for _ in range(2):
-            places = [writer.log.place_of_append(batch.ids[row]) for row in (20, 39)]
-            assert places == [(5, 0), (5, 1)]
-            writer.scavenge(ALWAYS)
-        assert writer.entries()[1].kind == GAP
-        assert writer.log.place_of_append(batch.ids[19]) is None
-        check_lookups(storage)
-
-    def test_generated_ids_after_an_own_one_are_no_run(self, storage):
-        writer = Writer(storage)
-        writer.write(request_with_runs(A, EventBatch("Tested", [b"1"] * 9, id=bytes(16))))
-        first, second = (NewEvent("Tested", id=number.to_bytes(16)) for number in (257, 258))
-        writer.write(request_with_runs(A, [first, NewEvent("Tested"), NewEvent("Tested")]))
-        assert isinstance(writer.decide(request_with_runs(A, [second])), NewAppend)
 
     def test_archived_erasures_survive_scavenging_and_reach_a_new_replica(self, storage, monkeypatch):
         monkeypatch.setattr(deletions, "RANGES_MAX", 3)

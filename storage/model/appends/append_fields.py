@@ -174,7 +174,6 @@ FIELDS = {
     "own_key": Field(None, None),
     "from_handler": Field(None, None),
     "commands": _timer_field("commands", _of_commands)._replace(names=AppendRequest.timer_streams),
-    "has_runs": Field(None, None),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

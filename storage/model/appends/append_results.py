@@ -12,7 +12,7 @@ first events, and the part keeps only its count, its types and its first id (rul
 from collections.abc import Sequence
 
 from allsource.storage.model.answers import AppendedStream, AppendResult
-from allsource.storage.model.appends.append import AppendPart, AppendRequest, with_single_parts
+from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.chunks import (
     Chunk,
     PackedEvent,
@@ -22,7 +22,7 @@ from allsource.storage.model.chunks import (
 )
 from allsource.storage.model.deletion.deletions import command_in, record_of
 from allsource.storage.model.deletion.stored_errors import without_error
-from allsource.storage.model.entry import Part, StoredAppend, chunk_heads, with_content
+from allsource.storage.model.entry import Part, StoredAppend
 from allsource.storage.model.errors import (
     AllsourceError,
     ConditionFailed,
@@ -34,7 +34,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import NEVER_MET
-from allsource.storage.model.id_runs import single_parts
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.part_labels import may_have_had, repeats_labels
 from allsource.storage.model.partition import DELETIONS, GROUPS, POLICY_STREAM, tag_of
@@ -103,11 +102,6 @@ def result_of_retry(
     labels: Sequence[Sequence[str]] = request.labels or [() for _ in parts]
     if _is_retry(parts, labels, stored, content, compares_data):
         return unmade or result_of(stored, duplicate=True)
-    if request.has_runs:  # a conflict lists single events
-        request = with_single_parts(request, compress=False)
-        parts, labels = request.parts, request.labels or [() for _ in request.parts]
-    if stored.has_runs:
-        stored, content = _without_runs(stored, content)
     repeated = _repeated_parts(parts, labels, stored, content, compares_data)
     conflict = _conflict(parts, stored, repeated, compares_data)
     # If a longer batch has stored all these events, it has also made newer timer changes. Without a cause,
@@ -115,28 +109,6 @@ def result_of_retry(
     if request.cause is None and len(repeated) == len(parts):
         return conflict
     return unmade or conflict
-
-
-def _without_runs(
-    stored: StoredAppend, content: Sequence[Sequence[Chunk]]
-) -> tuple[StoredAppend, list[Sequence[Chunk]]]:
-    """The stored append and its content, as if each event of a run were a part."""
-    parts: list[Part] = []
-    split: list[Sequence[Chunk]] = []
-    for part, chunks in zip(stored.parts, content, strict=True):
-        if len(singles := single_parts(part)) == 1:
-            parts.append(part)
-            split.append(chunks)
-            continue
-        kept = [pack_chunks([event], compress=False) for event in unpack_chunks(chunks)]
-        deleted = len(singles) - len(kept)
-        parts += singles[:deleted]
-        for single, own in zip(singles[deleted:], kept, strict=True):
-            parts.append(with_content(single, chunk_heads(own), part.labels))
-        split += [() for _ in range(deleted)]
-        split += kept
-    position, time_us = stored.first_position, stored.timestamp_us
-    return StoredAppend(stored.partition, stored.index, position, tuple(parts), time_us), split
 
 
 def _is_retry(
@@ -284,9 +256,7 @@ def _deleted_events(
     """Reconstruct a part's `count` deleted events, without data. The log has only the first one's id. The
     request's next events for the stream stand in for the others, if their number and types fit."""
     first_number, requested = wanted[stored.first_id]
-    # A single event from a run has the types of the whole run.
-    may_be_requested = not stored.types or (stored.count == 1 and _type_of(requested) in stored.types)
-    first_type = _type_of(requested) if may_be_requested else stored.types[0]
+    first_type = stored.types[0] if stored.types else _type_of(requested)
     first: list[PackedEvent] = [(stored.first_id, first_type, b"", b"", JSON)]
     if count == 1:
         return first

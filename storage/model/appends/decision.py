@@ -5,9 +5,8 @@ The order of the checks is part of the contract (replication rule 27):
 1. *Is it well formed?* `append.partition_of_append` checks the streams, and `check_append` the rest. They
    raise `InvalidRequest` or `TooLarge` regardless of what is stored, even for a retry.
 2. *Is it a retry?* Each part is identified by its first event id, and each id that a caller gave begins a
-   part (`append.append_parts`) or lies in a run (`id_runs`). A retry gets the original result, even if
-   its expected version is long out of date.
-   Its marks are ignored, because they moved with the original. The same ids with other events or
+   part (`append.append_parts`). A retry gets the original result, even if its expected version is long out
+   of date. Its marks are ignored, because they moved with the original. The same ids with other events or
    labels are a conflict (`append_results`). Once all events of an append have been deleted for the
    deduplication window, its ids count as unused. An append of marks alone has no event ids: it is a retry
    if every mark already has exactly the requested value.
@@ -59,10 +58,8 @@ from allsource.storage.model.deletion.deletions import (
 )
 from allsource.storage.model.deletion.taken import Taken, unknown
 from allsource.storage.model.entry import (
-    RUNS_MARK,
     Append,
     LabelledPart,
-    Mark,
     NewAppend,
     Part,
     Place,
@@ -83,7 +80,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY, NEVER_MET, is_met, show_expected
-from allsource.storage.model.id_runs import known_ids
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.part_labels import label_bytes
@@ -99,11 +95,7 @@ class DecisionLog(TimerLog, Protocol):
     """The view of one partition's log that `decide` needs."""
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
-        """Locate the append that has a part starting with this event, or has it in a run."""
-        ...
-
-    def places_of_run(self, ids: Sequence[bytes]) -> list[Place]:
-        """Locate the appends that have any of these `id_runs.known_ids`."""
+        """Locate the append that has a part starting with this event, or return None."""
         ...
 
     def has_expired(self, place: Place, unless_kept: bool = False) -> bool:
@@ -207,14 +199,9 @@ def decide(
             data.append(chunk.data)
     if request.labels:
         decided = [with_content(p, p.chunks, own) for p, own in zip(decided, request.labels, strict=True)]
-    marks = _with_flags(request, log) if request.keeps_ids or request.has_runs else request.marks
-    return NewAppend(Append(tuple(decided), marks), tuple(data))
-
-
-def _with_flags(request: AppendRequest, log: DecisionLog) -> tuple[Mark, ...]:
-    """The request's marks, and those that flag an append whose ids are kept, or form runs."""
+    # `keeping` advances a mark that flags the append, so that its ids outlast the deduplication window.
     marks = keeping(log.mark(KEPT_IDS_MARK)) if request.keeps_ids else request.marks
-    return (*marks, RUNS_MARK) if request.has_runs else marks
+    return NewAppend(Append(tuple(decided), marks), tuple(data))
 
 
 def _decide_known(
@@ -231,17 +218,17 @@ def _decide_known(
 def _earliest_known(
     request: AppendRequest, checked: Sequence[CheckedEvents], log: DecisionLog
 ) -> Place | None:
-    """The earliest append that has a checked id of one of the parts, unless its ids count as unused."""
-    places: list[Place] = []
-    for count, first_id, _ in checked:
-        if request.has_runs and count > 1:
-            places += log.places_of_run(known_ids(first_id, count))
-        elif (place := log.place_of_append(first_id)) is not None:
-            places.append(place)
-    for place in sorted(set(places)) if places else places:
-        if not log.has_expired(place, request.keeps_ids):
-            return place
-    return None
+    """The earliest append that has the first id of one of the parts, unless its ids count as unused."""
+    known: Place | None = None
+    expired: Place | None = None  # saves asking again for each part of the same append
+    for _, first_id, _ in checked:
+        place = log.place_of_append(first_id)
+        if place is not None and place != expired and (known is None or place < known):
+            if log.has_expired(place, request.keeps_ids):
+                expired = place
+            else:
+                known = place
+    return known
 
 
 def _decide_receipt(request: AppendRequest, key: ReceiptKey, log: DecisionLog) -> ExpectationFailed | None:

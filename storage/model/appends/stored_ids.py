@@ -1,11 +1,10 @@
 """Looks up the appends that have stored given event ids.
 
-Like the check for a retry, it finds the first id of each part and the ids of runs, until the append's
-events have been deleted for the deduplication window. The lookup of one id also finds a command without
-events whose key gives that id (`command_keys`)."""
+Like the check for a retry, it finds only the first id of each part, and only until the append's events have
+been deleted for the deduplication window. The lookup of one id also finds a command without events
+whose key gives that id (`command_keys`)."""
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from itertools import chain
 from typing import Annotated, NamedTuple
 from uuid import UUID
 
@@ -17,7 +16,6 @@ from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.command_keys import CommandRow, CommandRows, row_of, rows_in
 from allsource.storage.model.entry import StoredAppend
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.id_runs import single_parts
 from allsource.storage.model.packing import Natural
 from allsource.storage.model.partition import check_stream_id
 
@@ -144,8 +142,7 @@ class IdsPageBuilder:
             result = result_of(stored, duplicate=True)
             self._appends[position] = result, []
             self._streams += len(result.streams)
-            with_runs = stored.has_runs
-            for part in chain.from_iterable(map(single_parts, stored.parts)) if with_runs else stored.parts:
+            for part in stored.parts:
                 is_same_stream = part.stream == self._request.stream
                 versions = (part.first_version, part.last_version) if is_same_stream else (0, 0)
                 self._versions[position, part.first_id] = versions

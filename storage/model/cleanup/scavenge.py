@@ -76,7 +76,6 @@ from allsource.storage.model.partition import (
     ARCHIVE_MARKS,
     DELETION_MARKS,
     DELETIONS,
-    ID_RUNS_MARK,
     KEPT_IDS_MARK,
     TIMER_MARKS,
     deletions_stream,
@@ -93,7 +92,7 @@ from allsource.storage.model.timer_state.timer_records import (
 
 STEP_BYTES = 32 << 10
 """The approximate memory of the entries that one step examines."""
-_UNPRUNED = (DELETION_MARKS, ARCHIVE_MARKS, KEPT_IDS_MARK, ID_RUNS_MARK)
+_UNPRUNED = (DELETION_MARKS, ARCHIVE_MARKS, KEPT_IDS_MARK)
 _NOT_LISTED = (*_UNPRUNED, STREAM_MARKS, QUEUE_MARKS)
 """The prefixes of the marks that the third pass skips."""
 STRETCH_MIN = 256
@@ -662,7 +661,7 @@ class Scavenge:
             mark
             for mark in append.marks
             if (stays and not mark.name.startswith(TIMER_MARKS))
-            or mark.name in (KEPT_IDS_MARK, ID_RUNS_MARK)
+            or mark.name == KEPT_IDS_MARK
             or not self._is_superseded(mark.name, entry.index, ordinal)
             or (mark.name.startswith(DELETION_MARKS) and self._is_needed(entry, ordinal, located[0]))
         )
@@ -681,7 +680,6 @@ class Scavenge:
             self._is_forgotten(part) and not self._ends_at_fork(part, entry.index) for part in parts
         )
         if not keeps_ids(marks) and all(forgotten):
-            marks = tuple(mark for mark in marks if mark.name != ID_RUNS_MARK)
             return NewAppend(append_with(tuple(filler(part.count) for part in parts), marks, timers), ())
         cleared = [
             _cleared(

@@ -30,13 +30,11 @@ from allsource.storage.model.entry import (
     append_with,
     chunk_heads,
     filler,
-    has_runs,
     is_filler,
     make_entry,
     make_gap,
 )
 from allsource.storage.model.events import JSON
-from allsource.storage.model.id_runs import known_ids
 from allsource.storage.model.partition import tag_of
 
 LOST = "$Lost"
@@ -132,21 +130,21 @@ class Placeholders:
         for append in entry.appends:
             contents: list[_Content] = []
             for located in islice(located_parts, len(append.parts)):
-                contents += self._filled_part(entry, located, has_runs(append.marks))
+                contents += self._filled_part(entry, located)
             new_append = append_with(tuple(part for part, _ in contents), append.marks, append.timers)
             appends.append(NewAppend(new_append, tuple(chunk for _, data in contents for chunk in data)))
         if tuple(new.append for new in appends) == entry.appends:
             return [entry]
         return [_entry_like(entry, entry.index, entry.first_position, appends)]
 
-    def _filled_part(self, entry: Entry, located: LocatedPart, with_runs: bool) -> Iterator[_Content]:
+    def _filled_part(self, entry: Entry, located: LocatedPart) -> Iterator[_Content]:
         """What replaces a part: placeholders for a filler, erased events for a hollow part that must be
         readable, and otherwise the part itself."""
         part = located.part
         if is_filler(part):
             yield from self._between(located.first_position, located.first_position + part.count)
         elif not part.chunks and self._must_be_readable(part):
-            yield _erased(part, with_runs)
+            yield _erased(part)
         else:
             yield part, tuple(chunk.data for chunk in entry.chunks(located))
 
@@ -193,14 +191,13 @@ def placeholders(stream: str, versions: range, tag_number: int) -> Iterator[_Con
         yield _erased(Part(stream, first, count, _id_of(stream, first), number, types=(LOST,), chunks=()))
 
 
-def _erased(hollow: Part, with_runs: bool = False) -> _Content:
+def _erased(hollow: Part) -> _Content:
     """Turn a hollow part into erased events. It knows only its first id and its distinct types, so the
-    other ids are made up unless it is a run, and ambiguous types become `LOST`."""
+    other ids are made up, and ambiguous types become `LOST`."""
     stream, first, count, types = hollow.stream, hollow.first_version, hollow.count, hollow.types
     if len(types) < count:
         types = types * count if len(types) == 1 else (types[0], *[LOST] * (count - 1))
-    ids = list(known_ids(hollow.first_id, count)) if with_runs else [hollow.first_id]
-    ids += [_id_of(stream, version) for version in range(first + len(ids), first + count)]
+    ids = [hollow.first_id, *(_id_of(stream, version) for version in range(first + 1, first + count))]
     chunks = pack_chunks(
         [(event_id, kind, b"", b"", JSON) for event_id, kind in zip(ids, types, strict=True)],
         compress=False,

@@ -17,7 +17,6 @@ from allsource.storage.model.chunks import check_chunks
 from allsource.storage.model.deletion.views import DeletionLookup, state_at
 from allsource.storage.model.entry import (
     GAP,
-    RUNS_MARK,
     Entry,
     LocatedPart,
     Mark,
@@ -171,7 +170,7 @@ class _Replay:
 
     def _check_mark(self, entry: Entry, ordinal: int, mark: Mark) -> None:
         before = self.marks.get(mark.name)
-        if before is not None and mark != RUNS_MARK and not moves(before, mark.position, mark.generation):
+        if before is not None and not moves(before, mark.position, mark.generation):
             self.faults.append(f"index {entry.index}: {mark} moves back what was {before}")
         self.marks[mark.name] = MarkAt(mark.position, mark.generation, entry.index, ordinal)
 

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import yaml
 
-from allsource import EventBatch, RetentionPolicy, Timer
+from allsource import RetentionPolicy, Timer
 from allsource.cli.app import run
 from allsource.client import BINARY, NewEvent
 from allsource.config.load import load_settings
@@ -75,20 +75,6 @@ async def test_a_restore_names_only_the_lost_versions_and_can_resume_among_them(
         monkeypatch, lambda: site.command("restore", site.dest, "--into", site.new, *options)[0]
     )
     assert [records for _, records in logs_in(directory)] == [records for _, records in whole]
-
-
-async def test_a_restored_cluster_knows_each_id_of_a_batch_also_of_its_lost_events(site):
-    batch = EventBatch("Paid", [b"1"] * 40, id=bytes(16))
-    await site.client.append("order-1", batch[:20])
-    await site.backup()
-    moment = rfc3339((await site.client.append("order-1", batch[20:])).timestamp_us)
-    await site.client.delete("order-1")
-    site.scavenge()
-    await site.backup()
-    assert site.restore("--until", moment, "--undelete")[1]["missing"][0]["erased"] == [[21, 40]]
-    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
-        assert tuple(await client.lookup("order-1", batch.ids)) == batch.ids
-        assert tuple(event.id for event in (await client.read_stream("order-1")).events) == batch.ids
 
 
 async def versions_before_deletion(site):

@@ -8,7 +8,7 @@ from uuid import NAMESPACE_URL, UUID, uuid5
 
 import pytest
 
-from allsource import EventBatch, EventIdConflict, NewEvent, RetentionPolicy, Timer
+from allsource import EventIdConflict, NewEvent, RetentionPolicy, Timer
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.exporter import export
 from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
@@ -93,22 +93,6 @@ def test_a_group_repeats_neither_a_deleted_output_nor_its_cancellation(
         assert pending(cluster) == {"a": "other"}
     assert target.state("a") == source.state("a")
     assert target.verify() == []
-
-
-def test_each_id_of_a_partly_deleted_batch_is_known_after_an_import(start):
-    source, target = start(), start()
-    batch = EventBatch(["A", "B"] * 15, [b"1"] * 30, id=uuid5(NAMESPACE_URL, "batch"))
-    source.db.append("a", batch[:18])
-    source.db.append("a", batch[18:])
-    source.db.truncate("a", 21)
-    scavenge(source)
-    source.export()
-    assert listed(source) == [("a", version) for version in range(1, 21)]
-    for cluster in (target, source):
-        cluster.load()
-        assert cluster.db.stream_info("a").current_version == len(batch)
-        assert list(cluster.db.lookup("a", batch.ids)) == list(batch.ids)
-        assert cluster.verify() == []
 
 
 @pytest.mark.parametrize("option", ["--behind", "--partial"])

@@ -12,7 +12,6 @@ from allsource.cluster.protocol.incarnations import Start
 from allsource.cluster.protocol.log_formats import FormatReport, read_reports
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.bootstrap.member_formats import MemberFormats
-from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.identity import Identity
 from tests.support.nodes import Nodes, settings_in
 
@@ -33,7 +32,6 @@ class Node:
             has_deletions=False,
             has_format_4=False,
             has_format_5=False,
-            has_format_6=False,
             log_format_max=5,
             get_meta=meta.get,
             put_meta=meta.update,
@@ -123,7 +121,7 @@ async def test_a_node_closes_its_connections_with_a_peer_that_was_downgraded(tmp
     reports = MemberFormats.reports
 
     def none_from_n3(formats: MemberFormats):
-        return {} if formats.format_of("n3") == MemoryStorage.log_format_max else reports(formats)
+        return {} if formats.format_of("n3") == 5 else reports(formats)
 
     monkeypatch.setattr(MemberFormats, "reports", none_from_n3)
     async with Nodes(settings_in(tmp_path, 3, partitions=1, durability="os")) as nodes:

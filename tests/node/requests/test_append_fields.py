@@ -75,7 +75,6 @@ FIELDS = {
     "own_key": Field(bytes(8), None),
     "from_handler": Field(True, None),
     "commands": Field(CommandKeys("other", bytes(ROW_BYTES * COMMANDS_MAX)), "append"),
-    "has_runs": Field(True, None),
 }
 
 

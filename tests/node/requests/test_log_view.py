@@ -22,8 +22,6 @@ class Indexes:
 
     has_deletions = False
 
-    has_format_6 = False
-
     def __init__(self) -> None:
         self.heads: dict[str, StreamHead] = {}
         self.ids: dict[bytes, Place] = {}

@@ -102,8 +102,8 @@ def test_a_directory_of_another_cluster_or_node_is_rejected(
 
 
 def test_a_newer_format_is_rejected_regardless_of_its_other_content(tmp_path: Path) -> None:
-    (tmp_path / "FORMAT").write_text('{"magic": "allsource", "format": 67, "unheard_of": true}')
-    with pytest.raises(FormatTooNew, match=r"format 67.*reads up to 66.*newer version"):
+    (tmp_path / "FORMAT").write_text('{"magic": "allsource", "format": 35, "unheard_of": true}')
+    with pytest.raises(FormatTooNew, match=r"format 35.*reads up to 34.*newer version"):
         claim(tmp_path)
 
 

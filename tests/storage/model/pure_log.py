@@ -35,9 +35,6 @@ class PureLog:
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return self._ids.get(first_event_id)
 
-    def places_of_run(self, ids: Sequence[bytes]) -> list[Place]:
-        return [self._ids[each] for each in ids if each in self._ids]
-
     def has_expired(self, place: Place, unless_kept: bool = False) -> bool:
         return False
 

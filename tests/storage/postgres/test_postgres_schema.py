@@ -136,7 +136,7 @@ async def test_a_newer_schema_is_rejected_and_left_unchanged(made: Any, target: 
 
 async def test_a_newer_log_format_is_rejected(made: Any, target: Target) -> None:
     await made.execute(f"UPDATE store SET log_format = {STORED_FORMAT_MAX + 1}")
-    with pytest.raises(FormatTooNew, match=r"log format 8.*start the newer version"):
+    with pytest.raises(FormatTooNew, match=r"log format 7.*start the newer version"):
         await prepare(made, target, OURS)
 
 

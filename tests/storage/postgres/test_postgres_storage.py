@@ -13,7 +13,6 @@ from unittest import mock
 
 import pytest
 
-from allsource.storage.model.batches import EventBatch
 from allsource.storage.model.deletion.deletions import deletion, mark_name
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -42,7 +41,7 @@ from tests.storage.contract import (
 )
 from tests.storage.logs import LogModel
 from tests.storage.postgres_server import LossyProxy, PostgresServer
-from tests.storage.scavenge_contract import A, ScavengeContract, Writer, request_with_runs
+from tests.storage.scavenge_contract import ScavengeContract, Writer
 from tests.support.pages import pages_of
 from tests.support.postgres import InFlight, PostgresBackend, drop, open_postgres, sql, wait_for
 from tests.support.samples import amount
@@ -411,17 +410,6 @@ def filled(url: str) -> LogModel:
 
 
 # -- the projection
-
-
-def test_runs_of_ids_are_projected_and_known_after_a_restart(postgres_url: str) -> None:
-    batch = EventBatch("Tested", [b"1"] * 40, id=bytes(16))
-    with closing(open_postgres(postgres_url)) as storage:
-        for stored in (20, 40):
-            Writer(storage).write(request_with_runs(A, batch[stored - 20 : stored]))
-            storage.sync()
-            wait_for(postgres_url, "SELECT count(*) FROM events", stored)
-    with closing(open_postgres(postgres_url)) as storage:
-        assert all(map(Writer(storage).log.place_of_append, batch.ids))
 
 
 def test_only_committed_entries_are_projected(postgres_url: str) -> None:

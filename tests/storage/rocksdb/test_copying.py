@@ -14,7 +14,6 @@ from msgspec.structs import replace as changed
 
 from allsource.storage.files.checkpoint import CheckpointFailed
 from allsource.storage.files.format import read_format
-from allsource.storage.model.batches import EventBatch
 from allsource.storage.model.cleanup.scavenge import ScavengeProgress, progress_of, rewritten_as_of
 from allsource.storage.model.deletion import deletions
 from allsource.storage.model.entry import GAP, NOOP, Mark, make_entry, with_timestamp
@@ -32,7 +31,7 @@ from tests.releases.builds import PREVIOUS, build_of
 from tests.seeds import draw_seed
 from tests.storage.contract import P
 from tests.storage.logs import LogModel
-from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, Writer, check_lookups, request_with_runs
+from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, Writer, check_lookups
 from tests.storage.timer_log_contract import TimerWriter
 from tests.support.copying import copy, install, receive, rows_of
 from tests.support.rocksdb import biggest_table, copy_while_open, erase, flip, logged_bytes, open_rocks, wal
@@ -206,15 +205,6 @@ def test_a_scavenged_log_arrives_with_its_gaps_and_its_format(sender, checkpoint
     writer.scavenge(ALWAYS)
     assert writer.stored() == writer.live()
     check_lookups(target)
-
-
-def test_the_ids_of_runs_arrive(sender, checkpoint, target):
-    writer, batch = Writer(sender), EventBatch("Tested", [b"1"] * 40, id=bytes(16))
-    writer.write(request_with_runs(A, batch))
-    copy(checkpoint(), target, P)
-    assert_same(target, sender)
-    assert read_format(target.path).has_format_6
-    assert all(map(Writer(target).log.place_of_append, batch.ids))
 
 
 def test_timers_and_archived_erasures_arrive(sender, checkpoint, target, monkeypatch):
