@@ -12,7 +12,7 @@ removed automatically. The file PURGED in each says which deleted data it does n
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
@@ -36,6 +36,7 @@ from allsource.storage.files.checkpoint import (
     place_for,
     read_checkpoint,
     remove_checkpoint,
+    write_complete_from,
     write_cut,
 )
 from allsource.storage.files.directory import CHECKPOINTS, INCOMING, UNFINISHED
@@ -101,7 +102,7 @@ class Checkpoints:
                 await self._cuts.catch_up(cut)
             if (member := self._member()) is not None:
                 member.driver.save_commits()
-            purged = self._purged()
+            purged, complete = self._purged(), self._complete_at(self._ends(cut))
             with (
                 nullcontext()
                 if member is None or cut is None
@@ -110,6 +111,8 @@ class Checkpoints:
                 copies = member.tasks.copies if member else None
                 async with copies.sender.checkpointing if copies else nullcontext():
                     await asyncio.to_thread(self._take, place, cut)
+            # A replica may have received gaps while the copy was made.
+            await asyncio.to_thread(write_complete_from, place, self._complete_at(complete))
             if (after := self._purged()).coverage != purged.coverage:
                 purged, after = (replace(each, coverage=Coverage()) for each in (purged, after))
             both = {key: each for key, each in purged.within.items() if after.within.get(key) == each}
@@ -123,6 +126,18 @@ class Checkpoints:
         self._check_supported()
         info = await asyncio.to_thread(remove_checkpoint, self._data_dir / CHECKPOINTS, name)
         return self._metadata(info)
+
+    def _ends(self, cut: Sequence[int] | None) -> dict[int, int]:
+        """By hosted partition, the lowest index at which a restore ends its log."""
+        if (member := self._member()) is None:
+            return {}
+        hosted = filter(member.replica.hosts, range(self._storage.partition_count))
+        return {p: member.replica.commit_index(p) if cut is None else cut[p] for p in hosted}
+
+    def _complete_at(self, ends: Mapping[int, int]) -> dict[int, int]:
+        """Those of the `ends` up to which the replica has the record of each gap that it has received."""
+        member = self._member()
+        return {p: end for p, end in ends.items() if member and member.replica.is_complete(p, end)}
 
     def _take(self, place: Path, cut: Sequence[int] | None) -> None:
         has_many_files = len(list(self._data_dir.glob("db/*"))) >= MANY_FILES

@@ -24,6 +24,8 @@ from allsource.cli.backup.stores import Archived
 from allsource.storage.files.format import Format
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.history import current_history
+from allsource.storage.model.log import PartitionState, forks_in
 from allsource.storage.model.recovery.restore_deletions import LogRepair
 from allsource.storage.rocksdb.log_copy import Copied
 from allsource.storage.rocksdb.restoring import Restore
@@ -157,6 +159,13 @@ class BackupRestore(Restore):
     def _deletions(self, partition: int, event_ids: Iterator[bytes]) -> Iterator[NewAppend]:
         if partition in self._repairs:
             yield from self._repairs[partition].appends(event_ids)
+
+    def _is_complete(self, copied: Copied, state: PartitionState) -> bool:
+        """A backup copies the leaders' logs, and `_deletions` explains what was scavenged after the point.
+        But a forced recovery after the point may have lost records, and the restored log lacks its fork."""
+        last_history = self.manifest.end(copied.partition).history
+        has_all_forks = current_history(forks_in(state.configurations)) == last_history
+        return has_all_forks or not self._logs[copied.partition].may_be_scavenged
 
     def _term(self, partition: int) -> int:
         return self.manifest.end(partition).term

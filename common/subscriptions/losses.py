@@ -46,8 +46,8 @@ class Losses:
     async def are_possible(self, first: int, lineage: Lineage) -> bool:
         """Whether deleted positions from `first` on, which the caller has already read, can be a loss.
         Raises `Unavailable` and `Corrupt`."""
-        if any(fork.after >= first and not fork.is_intact for fork in lineage):
-            return True  # the replica that was restored or recovered may have had a gap, but not its record
+        if any(fork.after >= first and fork.may_lack_records for fork in lineage):
+            return True
         return await self.are_recorded(first, current_history(lineage))
 
     async def are_recorded(self, first: int, history: int) -> bool:

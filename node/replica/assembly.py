@@ -86,7 +86,7 @@ from allsource.storage.files.site import file_system_id
 from allsource.storage.interface import IndexesInSteps, OnLocalDisk, Remote, Storage, reserve_of
 from allsource.storage.model.history import ORIGIN, history_id
 from allsource.storage.model.identity import FOUNDING_ID
-from allsource.storage.model.log import PartitionState
+from allsource.storage.model.log import PartitionState, forks_in
 from allsource.storage.model.recovery.forced import RESTORED, start_history
 from allsource.storage.model.stream_names.namespaces import Namespaces
 from allsource.storage.pause_gate import pause_gate_of
@@ -616,7 +616,8 @@ def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, 
     write the same entries, and another restore of the same checkpoints gets another id."""
     history = history_id(founding_id(founding).encode())
     for partition, state in states.items():
-        storage.write(start_history(state, founding.replicas[partition], history))
+        is_complete = any(restore.is_complete for restore in forks_in(state.configurations)[-1:])
+        storage.write(start_history(state, founding.replicas[partition], history, is_complete=is_complete))
     storage.sync()
 
 

@@ -17,7 +17,7 @@ import os
 import re
 import shutil
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -378,6 +378,24 @@ def read_cut(checkpoint: Path) -> Cut | None:
             return None
     cut = Cut(stored.name, stored.indexes)
     return cut if stored.crc32 == _checksum(cut) else None
+
+
+COMPLETE = "COMPLETE"
+
+
+def write_complete_from(checkpoint: Path, indexes: Mapping[int, int]) -> None:
+    """Store in a node's finished checkpoint, by partition, an index up to which the log has the deletion
+    record of each gap that a peer has sent (rule 128). The checkpoint is usable without it."""
+    with suppress(OSError):
+        write_durably(checkpoint / COMPLETE, msgspec.json.encode(indexes) + b"\n")
+
+
+def read_complete_from(checkpoint: Path) -> dict[int, int]:
+    """What `write_complete_from` has stored. Empty if the file is missing or unreadable."""
+    try:
+        return msgspec.json.decode((checkpoint / COMPLETE).read_bytes(), type=dict[int, int])
+    except OSError, ValueError:
+        return {}
 
 
 def _checksum(cut: Cut) -> int:

@@ -37,8 +37,15 @@ class Fork(NamedTuple):
     """`FOUNDED`, `CONTINUED`, or empty if it was not recorded. It is serialized apart from the other two
     fields, which form a pair (`pairs_of`)."""
     is_intact: bool = False
-    """Whether the store continued as it found itself, with the record of every deletion. A restore or a
-    forced recovery may instead continue a replica that was catching up."""
+    """Whether the store continued as it found itself, as after a copy or a restart."""
+    is_complete: bool = False
+    """Whether a restore knew that the log has the deletion record of each earlier gap (rule 128)."""
+
+    @property
+    def may_lack_records(self) -> bool:
+        """Whether the fork may continue a replica that was catching up, and had a gap without its
+        record."""
+        return not (self.is_intact or self.is_complete)
 
 
 Lineage = Sequence[Fork]
@@ -74,14 +81,18 @@ def lineage_details(lineage: Lineage) -> dict[str, Any]:
     details: dict[str, Any] = {"forks": pairs_of(lineage), "causes": [fork.cause for fork in lineage]}
     if intact := [fork.history for fork in lineage if fork.is_intact]:
         details["intact"] = intact
+    if complete := [fork.history for fork in lineage if fork.is_complete]:
+        details["complete"] = complete
     return details
 
 
 def lineage_in(details: Mapping[str, Any]) -> Lineage:
     """The inverse of `lineage_details`. Empty if the details hold no lineage."""
     forks = zip(details.get("forks", ()), details.get("causes", ()), strict=True)
-    intact = set(details.get("intact", ()))
-    return tuple([Fork(pair[0], pair[1], cause, pair[1] in intact) for pair, cause in forks])
+    intact, complete = set(details.get("intact", ())), set(details.get("complete", ()))
+    return tuple(
+        [Fork(pair[0], pair[1], cause, pair[1] in intact, pair[1] in complete) for pair, cause in forks]
+    )
 
 
 def founding_of(lineage: Lineage) -> Lineage:

@@ -166,7 +166,8 @@ class Histories(NamedTuple):
         forks = zip(ends, self.forks, strict=True)
         return (
             *self.founding,
-            *[Fork(end, fork.history, CONTINUED, fork.is_restart) for end, fork in forks],
+            # A deletion's record is in the transaction that removes its events.
+            *[Fork(end, fork.history, CONTINUED, fork.is_restart, is_complete=True) for end, fork in forks],
         )
 
 

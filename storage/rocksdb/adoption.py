@@ -16,11 +16,12 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import gettempdir
 
-from allsource.storage.files.checkpoint import built_at, scratch, sweep
+from allsource.storage.files.checkpoint import built_at, read_complete_from, scratch, sweep
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.files.durable import DIRECTORY_MODE, explained, fsync, fsync_directory
-from allsource.storage.files.format import now_rfc3339, read_format, write_format
+from allsource.storage.files.format import STANDALONE, Format, now_rfc3339, read_format, write_format
 from allsource.storage.files.later_erasures import ERASURES, undone_erasures
+from allsource.storage.model.cleanup.scavenge import rewritten_as_of
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.model.history import history_id
 from allsource.storage.model.log import PartitionWrite
@@ -98,6 +99,15 @@ def is_checkpoint(path: Path) -> bool:
     return format is not None and format.checkpoint is not None
 
 
+def is_log_complete(path: Path, format: Format, storage: RocksStorage, partition: int, end: int) -> bool:
+    """Whether a checkpoint's log up to the index `end` is known to have the deletion record of each gap
+    (rule 128)."""
+    if not format.has_deletions:
+        return True
+    complete_from = 0 if format.cluster_id == STANDALONE else read_complete_from(path).get(partition)
+    return complete_from is not None and max(complete_from, rewritten_as_of(storage, partition)) <= end
+
+
 def prepare_repository(path: Path, *, cluster_id: str, node_id: str) -> int:
     """Adopt the checkpoint at `path`, if it is one. Returns the partition count of the existing or future
     store at `path`. Raises `StorageFault` or a subclass."""
@@ -131,7 +141,9 @@ def _adopt(path: Path, cluster_id: str, node_id: str) -> None:
         storage.write([_cut(storage, partition) for partition in range(format.partitions + 1)])
         history = history_id(os.urandom(8))
         for partition in range(format.partitions):
-            storage.write(start_history(storage.load(partition), (), history))
+            state = storage.load(partition)
+            is_complete = is_log_complete(path, format, storage, partition, state.hard.commit)
+            storage.write(start_history(state, (), history, is_complete=is_complete))
         storage.become(format.checkpoint.id)
         write_format(
             path,

@@ -41,6 +41,8 @@ class Copied(msgspec.Struct):
     """The fields of the newest event of `POLICY_STREAM`."""
     meta: dict[bytes, bytes] = {}
     """The rows that mark terms and configurations."""
+    may_lack_records: bool = False
+    """Whether entries came from a replica that may have had a gap, but not its deletion record."""
 
     def read(self, entries: Sequence[Entry]) -> None:
         """Account for the next entries."""

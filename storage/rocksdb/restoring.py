@@ -68,6 +68,7 @@ from allsource.storage.model.recovery.restore_point import (
 from allsource.storage.model.timer_state.timer_records import COUNT_MARK
 from allsource.storage.model.timers import TIMER_BYTES_MAX
 from allsource.storage.model.times import as_microseconds
+from allsource.storage.rocksdb.adoption import is_log_complete
 from allsource.storage.rocksdb.bulk import processes_for
 from allsource.storage.rocksdb.log_copy import Copied, Piece, Target, pieces, saved_key
 from allsource.storage.rocksdb.storage import RocksStorage
@@ -77,7 +78,7 @@ _APPENDS_AT_ONCE = 256
 _APPEND_BYTES_AT_ONCE = 256 << 10
 _TABLES = "restoring-tables"
 """The folder in a data directory for the tables that are not ingested yet."""
-_REVISION = 3
+_REVISION = 4
 """Raise it when the same input leads to other logs, so that nodes restored by different releases notice."""
 
 
@@ -150,6 +151,10 @@ class Restore(ABC):
     def _had_timers(self) -> bool:
         """False if the old cluster is known never to have had a timer."""
         return True
+
+    def _is_complete(self, copied: Copied, state: PartitionState) -> bool:
+        """Whether a copied log and its `_deletions` are known to explain each gap (rule 128)."""
+        return not copied.may_lack_records
 
     def _processes(self, events: int) -> int:
         return processes_for(events)
@@ -291,7 +296,8 @@ class Restore(ABC):
             return Restored(partition, 0, nodes)
         marks = copied.rewind.marks()
         # Each of these steps writes one entry, so the length of a log shows which ones it still needs.
-        steps: list[Callable[[PartitionState], PartitionWrite]] = [partial(self._founding, voters, digest)]
+        founding = partial(self._founding, copied, voters, digest)
+        steps: list[Callable[[PartitionState], PartitionWrite]] = [founding]
         steps += [partial(_appending, some) for some in _in_entries(appends)]
         steps += [partial(_appending, some) for some in _by_size(records)]
         if moved := (*marks.values(), *timers.marks()):
@@ -306,12 +312,17 @@ class Restore(ABC):
         omitted = max(0, self._stored_events(partition) - events)
         return Restored(partition, events, nodes, omitted, list(marks), resumed, timers.pending)
 
-    def _founding(self, voters: Sequence[str], digest: bytes, state: PartitionState) -> PartitionWrite:
+    def _founding(
+        self, copied: Copied, voters: Sequence[str], digest: bytes, state: PartitionState
+    ) -> PartitionWrite:
         """The write that commits the restored log, and gives it its new voters."""
         state.hard = state.hard._replace(commit=state.last_index)
         why, term = f"restored from {self.origin}", self._term(state.partition)
         # All machines write the same entries, so the cluster's own history starts at its founding.
-        return forced(state, voters, why, term=term, history=history_id(digest), cause=CONTINUED)
+        history, is_complete = history_id(digest), self._is_complete(copied, state)
+        return forced(
+            state, voters, why, term=term, history=history, cause=CONTINUED, is_complete=is_complete
+        )
 
 
 def _policies_last(logs: Iterator[Copied]) -> Iterator[Copied]:
@@ -506,13 +517,31 @@ class Restoring(Restore):
     def _stored_events(self, partition: int) -> int:
         return max(source.logs[partition].events for source in self._sources if partition in source.logs)
 
+    def _doubtful(self, partition: int) -> list[RocksStorage]:
+        """The checkpoints whose log up to the restore point may have a gap, but not its deletion record."""
+        holders, end = [copy.storage for copy in self._copies[partition]], self.point.ends[partition]
+        return [
+            storage
+            for (path, format), storage in zip(self._formats.items(), self._storages, strict=True)
+            if storage in holders and not is_log_complete(path, format, storage, partition, end)
+        ]
+
     def _committed(self, after: Copied) -> Iterator[list[Entry]]:
         partition, end = after.partition, self.point.ends[after.partition]
         copies = [copy._replace(commit=min(copy.commit, end)) for copy in self._copies[partition]]
+        doubtful = self._doubtful(partition)
+        copies.sort(key=lambda copy: copy.storage in doubtful)
+        if doubtful and after.index:  # an interrupted attempt may not have saved which copies it has used
+            earlier = self._empty(partition)
+            next(some for some in self._committed(earlier) if some[-1].index >= after.index)
+            after.may_lack_records = earlier.may_lack_records
         index, term, position = after.index + 1, after.term, after.events + 1
         while index <= end:
-            intact = next(filter(None, (_verified(copy, partition, index) for copy in copies)), None)
-            if intact is None:
+            for copy in copies:
+                if intact := _verified(copy, partition, index):
+                    after.may_lack_records |= copy.storage in doubtful
+                    break
+            else:
                 raise Corrupt(
                     f"entry {index} of partition {partition} is damaged in each checkpoint that has it;"
                     " name a checkpoint of another node, too, or take another one"

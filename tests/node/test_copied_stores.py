@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from allsource import NewEvent, RetentionPolicy, StorageFault, Timer, open_repository
@@ -324,6 +325,7 @@ def test_a_fork_stays_due_until_the_log_grows():
     copied = start(start(None, "original", 5), "copy", 5)
     assert copied.forks == start(copied, "copy", 5).forks == {0: Fork(5, 7, CONTINUED, is_intact=True)}
     assert not start(copied, "copy", 6).forks
+    assert msgspec.to_builtins(copied)["forks"] == {0: (5, 7, CONTINUED, True)}, "as 0.13 reads it"
 
 
 def test_a_long_lineage_gets_a_fork_for_a_copy_but_not_for_a_restart(monkeypatch):

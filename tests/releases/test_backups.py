@@ -129,6 +129,13 @@ async def test_the_previous_release_takes_a_backup_and_an_export_of_this_one(tmp
     assert contents(found) == contents(events)
 
 
+async def test_the_previous_release_runs_a_cluster_that_this_one_has_restored(tmp_path):
+    backup = unpack(WITH_CORDONS[-1], "operated/backup", tmp_path)
+    await succeed("restore", backup, "--into", config := new_config(tmp_path))
+    async with build_of(PREVIOUS).running(config) as cluster, connect(cluster.settings) as client:
+        assert [event[2] for event in await events_of(client)] == ["kept"]
+
+
 @pytest.mark.parametrize("commit", WITH_CORDONS)
 async def test_a_cluster_keeps_its_cordon_and_knows_of_its_backup(commit, tmp_path):
     directory = unpack(commit, "operated", tmp_path)

@@ -31,9 +31,19 @@ class LastStart(msgspec.Struct, frozen=True):
     replica_id: str
     """A restored store inherits the record, but has another id, and a new history already."""
     site: Site
-    forks: dict[int, Fork] = {}
-    """By partition, the fork with which the log must continue. It is void once the log has grown."""
+    due: dict[int, tuple[int, int, str, bool]] = msgspec.field(default_factory=dict, name="forks")
+    """The first fields of `forks`. Release 0.13 reads no more."""
     server: Server = Server()
+
+    @classmethod
+    def of(cls, replica_id: str, site: Site, forks: Mapping[int, Fork], server: Server) -> LastStart:
+        """The record of a start after which these forks are due."""
+        return cls(replica_id, site, {partition: fork[:4] for partition, fork in forks.items()}, server)
+
+    @property
+    def forks(self) -> dict[int, Fork]:
+        """By partition, the fork with which the log must continue. It is void once the log has grown."""
+        return {partition: Fork(*fields) for partition, fields in self.due.items()}
 
 
 def next_start(
@@ -49,7 +59,7 @@ def next_start(
         last = LastStart(replica_id, site, server=server)
     due = {p: fork for p, fork in last.forks.items() if p in states and states[p].last_index == fork.after}
     if (verdict := continuity(Facts(last.site, last.server), found)) == "unbroken":
-        return LastStart(replica_id, site, due, server), verdict
+        return LastStart.of(replica_id, site, due, server), verdict
     may_be_copy = verdict == "copied" or site.files != last.site.files
     lineages = {partition: forks_in(state.configurations) for partition, state in states.items()}
     history = unused_history(history, {fork.history for each in lineages.values() for fork in each})
@@ -58,4 +68,4 @@ def next_start(
         is_copy = may_be_copy or (partition in due and due[partition].cause == CONTINUED)
         if state.last_index and (is_copy or len(lineages[partition]) < RESTART_FORKS_MAX):
             forks[partition] = Fork(state.last_index, history, CONTINUED if is_copy else "", is_intact=True)
-    return LastStart(replica_id, site, forks, server), verdict
+    return LastStart.of(replica_id, site, forks, server), verdict

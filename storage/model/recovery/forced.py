@@ -43,14 +43,16 @@ def forced(
     term: int = 0,
     history: int = 0,
     cause: str = "",
+    is_complete: bool = False,
 ) -> PartitionWrite:
     """Return the write that makes `voters` the only voters of the log that `state` describes.
 
     `why` is a note that is stored in the entry. `term` is the highest term that an old voter may have
     reached. If the log may have lost entries, pass the id of a new `history`, so that readers can detect
     reused positions. That history's `cause` is `FOUNDED` for a new store, and otherwise `CONTINUED`.
+    `is_complete` says that the log has the deletion record of each gap.
     """
-    fork = Fork(_last_certain_index(state), history, cause) if history else None
+    fork = Fork(_last_certain_index(state), history, cause, is_complete=is_complete) if history else None
     return reconfigured(state, Configuration(tuple(sorted(voters)), fork=fork), why, term)
 
 
@@ -83,12 +85,15 @@ def _last_certain_index(state: PartitionState) -> int:
     return state.hard.commit
 
 
-def start_history(state: PartitionState, voters: Iterable[str], history: int) -> list[PartitionWrite]:
+def start_history(
+    state: PartitionState, voters: Iterable[str], history: int, *, is_complete: bool
+) -> list[PartitionWrite]:
     """The write that starts a new history in a log from a checkpoint. The list is empty if the log already
     has that history."""
     if any(fork.history == history for fork in forks_in(state.configurations)):
         return []
-    return [forced(state, voters, "continued from a checkpoint", history=history, cause=CONTINUED)]
+    why = "continued from a checkpoint"
+    return [forced(state, voters, why, history=history, cause=CONTINUED, is_complete=is_complete)]
 
 
 def found_history(partition: int, history: int) -> PartitionWrite:

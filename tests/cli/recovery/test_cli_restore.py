@@ -3,7 +3,7 @@
 import json
 import shutil
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
@@ -16,7 +16,7 @@ from allsource.cluster.membership.changes import founding_map
 from allsource.config.load import load_settings
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.reconcile.local_replicas import LocalReplicas
-from allsource.storage.files.checkpoint import Cut, write_cut
+from allsource.storage.files.checkpoint import Cut, write_complete_from, write_cut
 from allsource.storage.files.directory import RESTORING, claim_directory, claim_existing
 from allsource.storage.files.format import read_format
 from allsource.storage.model.deletion.deletions import truncation
@@ -85,7 +85,7 @@ def test_each_partition_gets_its_longest_committed_log(
                 "newer than any term that a checkpoint knows"
             )
             voters = tuple(sorted(f"{name}@1000000" for name in rows[partition]))
-            fork = Fork(end - 1, history_id(storage.get_meta(RESTORED)), CONTINUED)
+            fork = Fork(end - 1, history_id(storage.get_meta(RESTORED)), CONTINUED, is_complete=True)
             assert state.configurations[-1] == (end, Configuration(voters, fork=fork))
             said = storage.entries(partition, end, end, 0)[0].payload()
             assert b"restored from checkpoints of node 'n1' of cluster '%b'" % OLD.encode() in said
@@ -405,3 +405,37 @@ def test_a_restore_continues_inside_the_gap_of_another_checkpoint(tmp_path: Path
         check_lookups(storage)
         assert (storage.entries_at(P, [7])[0].first_index, storage.head(P, A).version) == (6, 12)
         assert state_at(storage, P, A)[0].first_version == 11
+
+
+@pytest.mark.parametrize(
+    ("leader", "is_complete"), [("intact", True), ("damaged", False), ("unrecorded", False)]
+)
+def test_a_restore_is_complete_only_if_each_checkpoint_that_it_reads_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, leader: str, is_complete: bool
+) -> None:
+    checkpoints = [tmp_path / "follower.checkpoint", tmp_path / "leader.checkpoint"]
+    for path in checkpoints:
+        with closing(open_rocks(path.with_suffix(""), partition_count=8, node_id=path.stem)) as storage:
+            for partition in set(range(8)) - {P}:
+                entries = log_of(partition, 1).entries
+                storage.write([PartitionWrite(partition, HardState(3, "", 2), None, entries)])
+            writer = Writer(storage)
+            for _ in range(3):
+                writer.write(writer.request(A))
+            writer.remove(truncation(A, 3))
+            end = storage.load(P).hard.commit
+            if (path.stem, leader) == ("leader", "damaged"):
+                storage._database.events[keys.entry_key(P, 1)] = writer.entries()[0].record[:-1] + b"?"
+            storage.checkpoint(path)
+    if leader != "unrecorded":
+        write_complete_from(checkpoints[1], {P: end})
+
+    def attempt() -> int:
+        with suppress(KeyboardInterrupt), Restoring(checkpoints) as restore:
+            list(restore.run([Place("n1", tmp_path / "new")], OLD, [["n1"]] * 8))
+            return 0
+        return 130
+
+    restore_write_by_write(monkeypatch, attempt)
+    state, _ = logs_in(tmp_path / "new")[P]
+    assert state.configurations[-1].configuration.fork.is_complete == is_complete

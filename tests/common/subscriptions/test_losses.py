@@ -65,11 +65,14 @@ async def test_a_record_that_is_replaced_between_two_pages_is_not_missed():
     assert await Losses(records, "").are_possible(1, ())
 
 
-async def test_a_gap_from_before_a_restore_or_recovery_counts_as_a_loss():
+async def test_a_gap_from_before_a_fork_that_may_lack_records_counts_as_a_loss():
     losses, lineage = Losses(Records(SNAPSHOTS), ""), [Fork(0, 7, FOUNDED), Fork(5, 8, CONTINUED)]
     assert not await losses.are_possible(1, lineage[:1])
     assert await losses.are_possible(5, lineage)
     assert not await losses.are_possible(6, lineage)
+    complete = Fork(9, 9, CONTINUED, is_complete=True)
+    assert not await losses.are_possible(6, [*lineage, complete])
+    assert await losses.are_possible(5, [*lineage, complete])
 
 
 @pytest.mark.parametrize("error", [AccessDenied, HistoryChanged, NotFound])
