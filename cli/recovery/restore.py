@@ -1,8 +1,7 @@
 """`allsource restore`: creates a new cluster or directory from a backup, or from checkpoints."""
 
-import time
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
@@ -22,6 +21,7 @@ from allsource.cli.options import (
 from allsource.cli.output import display_path, echo_json, note, to_type
 from allsource.cli.preflight import reject_leaving_a_volume
 from allsource.cli.recovery.restore_report import OpenSource, RestoreReport
+from allsource.cli.recovery.restore_users import newest, users_metadata, users_option
 from allsource.cli.targets import name_store
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cluster.membership.changes import founding_map
@@ -30,15 +30,13 @@ from allsource.config.document import ConfigFault
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings
 from allsource.config.values import file_of, is_loopback
-from allsource.node.admission.file import read_users, read_users_file
-from allsource.node.users.facts import UsersText
+from allsource.node.admission.file import read_users
+from allsource.node.users.checkpoints import later_users
 from allsource.node.users.local import USERS_KEY, LocalUsers
-from allsource.node.users.record import UsersRecord
 from allsource.storage.files.format import Format
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.printable import pluralize, ranges
 from allsource.storage.model.recovery.forced import GENERATION_OFFSET
-from allsource.storage.model.times import rfc3339
 from allsource.storage.platform import require_rocksdb
 
 if TYPE_CHECKING:
@@ -115,6 +113,7 @@ class _Source(click.Path):
     help="Restore all of the checkpoints' events, past their consistent cut or without one. The partitions"
     " then end at different times.",
 )
+@users_option
 @json_option()
 def restore(
     checkpoints: tuple[Path | str, ...],
@@ -123,6 +122,7 @@ def restore(
     wanted: tuple[str, ...],
     *,
     as_json: bool,
+    users_from: str | None,
     **point_options: Any,
 ) -> int:
     """Restore a backup or checkpoints into a new store.
@@ -150,7 +150,12 @@ def restore(
     """
     require_rocksdb()
     if data_dir is not None:
-        has_options = file or wanted or any(each not in (None, False) for each in point_options.values())
+        has_options = (
+            file
+            or wanted
+            or users_from
+            or any(each not in (None, False) for each in point_options.values())
+        )
         if has_options or len(checkpoints) > 1:
             raise click.UsageError("--data-dir takes one backup, and no other option but --json")
         from allsource.cli.backup.of_directory import restore_directory  # it loads the engine
@@ -175,8 +180,7 @@ def restore(
         )
         for warning in source.warnings:
             note(f"warning: {warning}")
-        done = _write(source, settings, nodes)
-    _note_users(source.users, settings, nodes)
+        done = _write(source, settings, nodes, users_metadata(source.users, settings, nodes, users_from))
     obstacles = list(_missing_prerequisites(settings, file, [node.id for node in nodes]))
     report = RestoreReport(source, {node.id: node.data_dir for node in nodes}, done, obstacles)
     if as_json:
@@ -243,16 +247,11 @@ def _open_checkpoints(paths: Sequence[Path | str], options: _PointOptions, undo:
                 f"{erased}, and the restore would make them readable again. Pass --undelete to accept that"
             )
         warnings.append(f"{erased}. They are readable again; repeat the erasures that still apply")
-    users = _newest(
-        local.record for local in map(LocalUsers.decode, restoring.metadata(USERS_KEY)) if local
-    )
+    stored = (local.record for local in map(LocalUsers.decode, restoring.metadata(USERS_KEY)) if local)
+    users = newest((*stored, *(later_users(Path(path)) for path in paths)))
     return OpenSource(
         restoring, highest_generation(restoring.logs()), restoring.ignored, warnings=warnings, users=users
     )
-
-
-def _newest(records: Iterable[UsersRecord]) -> UsersRecord | None:
-    return max((each for each in records if each.revision), key=lambda each: each.revision, default=None)
 
 
 def _open_backup(archive: Archive, options: _PointOptions) -> OpenSource:
@@ -275,12 +274,14 @@ def _open_backup(archive: Archive, options: _PointOptions) -> OpenSource:
         warnings=restoring.warnings,
         missing=restoring.missing,
         found=restoring.found,
-        users=_newest(restoring.users),
+        users=newest(restoring.users),
     )
 
 
-def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]) -> list[Restored]:
-    """Write the nodes' data directories."""
+def _write(
+    source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings], users: dict[str, bytes]
+) -> list[Restored]:
+    """Write the nodes' data directories, with `users` in their metadata."""
     from allsource.storage.rocksdb.restoring import Place
 
     places = [Place(node.id, node.data_dir) for node in nodes]
@@ -289,8 +290,6 @@ def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]
     # cluster's first map of members and replicas.
     founding, offset = founding_map(settings), offset_above(source.highest_generation)
     voters, meta = restored(founding, offset).replicas, {GENERATION_OFFSET: b"%d" % offset}
-    if source.users is not None and settings.auth.users_file:
-        meta[USERS_KEY] = LocalUsers.restored(source.users).encode()
     line = ProgressLine("restored", "positions")
     try:
         return sorted(
@@ -299,7 +298,7 @@ def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]
                 settings.cluster_id,
                 founding.replicas,
                 voters=voters,
-                meta=meta,
+                meta=meta | users,
                 progress=line.passed,
             )
         )
@@ -324,22 +323,6 @@ def _archive_in(sources: Sequence[Path | str]) -> Archive | None:
                 raise click.UsageError(f"{source} holds backups of a whole cluster; pass it alone")
             return Archive(str(source))
     return None
-
-
-def _note_users(record: UsersRecord | None, settings: Settings, nodes: Sequence[NodeSettings]) -> None:
-    """Name the users that the nodes will start with (rule 63)."""
-    if record is None or not settings.auth.users_file:
-        return
-    local, now_us = LocalUsers.restored(record), time.time_ns() // 1000
-    for node in nodes:
-        with suppress(ConfigFault):  # `_missing_prerequisites` reports it
-            file = UsersText(*read_users_file(file_of(settings.auth.users_file, node.id)))
-            local, _ = LocalUsers.restored(record).knowing(local.record).taking(file, now_us)
-    names = ", ".join(user.name for user in local.record.content.users) or "none"
-    note(
-        f"users: {names}. They are those of {rfc3339(record.revision)}, with the later changes in the users"
-        " file. If one was removed since, remove it from that file before the start."
-    )
 
 
 def _missing_prerequisites(settings: Settings, file: Path, node_ids: Sequence[str]) -> Iterator[str]:

@@ -38,6 +38,10 @@ ATTEMPTS_MAX = 50
 """How often a change is made again after another one came first."""
 
 
+class UnknownName(click.UsageError):
+    """There is no such user or namespace."""
+
+
 class UsersPlace:
     """The users of one cluster, or of `allsource serve`. `files` is None without a config file, and `api`
     is None if no node is to be asked."""
@@ -117,7 +121,7 @@ class UsersPlace:
         unsent = files.with_edits(record) if files else []
         try:
             after = _edited_in_any_style(before, make)
-        except click.UsageError:
+        except UnknownName:
             if files is None or not unsent:
                 raise
             reason = "it has edits that the cluster lacks, and the change depends on them"
@@ -140,7 +144,7 @@ class UsersPlace:
             if user.name == name:
                 return user
         known = ", ".join(user.name for user in document.users) or "nobody"
-        raise click.UsageError(f"{self._where} has no user {name!r}; it has {known}")
+        raise UnknownName(f"{self._where} has no user {name!r}; it has {known}")
 
     def check_new(self, document: UsersDocument, user: User) -> None:
         """Raise `UsageError` if the name is taken, or an earlier user's certificates would work again."""
@@ -165,7 +169,7 @@ class UsersPlace:
             if namespace.name == name:
                 return namespace
         known = ", ".join(each.name for each in document.namespaces) or "none"
-        raise click.UsageError(
+        raise UnknownName(
             f"{self._where} has no namespace {name!r}; it has {known}."
             " `allsource namespaces add` declares one"
         )

@@ -73,6 +73,8 @@ class UsersWatcher:
         self._is_confirmed: Callable[[], bool] = lambda: True
         self._on_file: Callable[[], None] = lambda: self.use(self.file.users)
         self._is_unreported = False
+        self.has_ignored_entries = False
+        """Whether the cluster has ignored a part of the last file that somebody gave this node."""
         self.on_change: list[Callable[[Users, Users], None]] = []
         """Called with the old and the new users after each change."""
         self._on_failure = on_failure

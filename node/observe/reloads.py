@@ -20,7 +20,9 @@ class Reloads:
         node_id: str,
         has_failed: Mapping[str, Callable[[], bool]],
         clock: Callable[[], float] = time.monotonic,
+        has_ignored_entries: Callable[[], bool] = bool,
     ) -> None:
+        self._has_ignored_entries = has_ignored_entries
         self._node_id = node_id
         self._clock = clock
         self._has_failed = has_failed
@@ -49,6 +51,12 @@ class Reloads:
                 message=f"{self._node_id} cannot reload its {file}, and still uses the previous ones",
                 advice="Its log has the reason. Correct the file before the node restarts.",
                 fails_check=file == USERS,  # a renewal passes through a key without its certificate
+            )
+        if self._has_ignored_entries():
+            yield ClusterWarning(
+                kind="reload",
+                message=f"{self._node_id} has ignored outdated entries of its users file",
+                advice="Its log names them. To change them, use `allsource users`, or edit a current file.",
             )
         if self._differ_since is not None:
             sides = "; another on ".join(map(", ".join, self._sides))

@@ -5,6 +5,7 @@
 * `local`: what one node keeps, and which users it accepts.
 * `confirmation`: whether a node knows that its users are current (rule 61).
 * `service`: stores, fetches and applies the record on a running node.
+* `checkpoints`: tells a node's checkpoints of later revisions.
 
-Only `service` does I/O. `node.admission` enforces the users.
+Only the last two do I/O. `node.admission` enforces the users.
 """

@@ -1,6 +1,6 @@
 """A users file as a set of independent *facts*, so that two changes of one user can be merged.
 
-A fact is a user, a token, a certificate, one role on some names, a limit, a namespace, a prefix, a quota,
+A fact is a user, a token, a certificate, one role on one pattern, a limit, a namespace, a prefix, a quota,
 or a name whose certificates are revoked. Order, layout and comments are no facts.
 """
 
@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from allsource.config.document import ConfigFault, Fault
 from allsource.node.admission.file import users_in
+from allsource.node.admission.grants import NAMES_OF
 from allsource.node.admission.users import REVOKED, Users, revoked_in
 from allsource.node.admission.writing import in_yaml, namespace_in_file, user_in_file
 from allsource.storage.model.times import as_microseconds, read_time, rfc3339
@@ -39,6 +40,11 @@ class Fact(NamedTuple):
     def gives_access(self) -> bool:
         """Whether somebody may do more with this fact than without it."""
         return self.entry != "revoked" and self.field not in ("limits", "bytes")
+
+    @property
+    def is_credential(self) -> bool:
+        """Whether it is a token or a certificate."""
+        return self.field in ("tokens", "certificate")
 
     @property
     def digest(self) -> int:
@@ -80,6 +86,11 @@ class UsersText:
         """Equal for files with the same facts."""
         return _digest(sorted(self.facts.items()))
 
+    @cached_property
+    def text_fingerprint(self) -> int:
+        """Equal for the copies of a file, whatever their line endings."""
+        return _digest(self.text.split())
+
     def at(self, revision: int) -> str:
         """The text with this revision in its first line."""
         return f"{REVISION.format(rfc3339(revision))}\n{_REVISION.sub('', self.text)}"
@@ -94,9 +105,9 @@ class UsersText:
             if not fact.field or (entry := entries.get((fact.entry, fact.owner))) is None:
                 continue
             if fact.field == "grants":
-                role, names = json.loads(fact.item)
-                if "namespace" not in names or ("namespace", names["namespace"]) in entries:
-                    _grant_on(names, entry.setdefault("grants", [])).append(role)
+                role, *scope = json.loads(fact.item)
+                if scope[:1] != ["namespace"] or tuple(scope) in entries:
+                    entry.setdefault("grants", []).append((role, *scope))
             elif fact.field == "limits":
                 entry.setdefault("limits", {})[fact.item] = value
             elif fact.field in ("tokens", "prefixes"):
@@ -105,6 +116,8 @@ class UsersText:
                 entry[fact.field] = value or True
         lines = [REVOKED.format(name) for kind, name in entries if kind == "revoked"]
         listed = [entry for entry in entries.values() if "revoked" not in entry]
+        for entry in listed:
+            entry |= {"grants": _grants(entry["grants"])} if "grants" in entry else {}
         return cls("\n".join([*lines, in_yaml(listed), ""]))
 
 
@@ -116,10 +129,12 @@ def _facts_in(entry: dict[str, Any]) -> Iterator[tuple[Fact, str]]:
     for prefix in entry.get("prefixes", ()):
         yield Fact(kind, owner, "prefixes", prefix), ""
     for grant in entry.get("grants", ()):
-        names = {key: sorted(some) if isinstance(some, list) else some for key, some in grant.items()}
-        del names["roles"]
         for role in grant["roles"]:
-            yield Fact(kind, owner, "grants", json.dumps([role, names])), ""
+            scopes: list[tuple[str, ...]] = [
+                (key, name) for key in NAMES_OF[role] for name in grant.get(key, ())
+            ]
+            for scope in scopes or [("namespace", grant["namespace"]) if "namespace" in grant else ()]:
+                yield Fact(kind, owner, "grants", json.dumps([role, *scope])), ""
     for name, limit in entry.get("limits", {}).items():
         yield Fact(kind, owner, "limits", name), limit
     if "certificate" in entry:
@@ -128,13 +143,18 @@ def _facts_in(entry: dict[str, Any]) -> Iterator[tuple[Fact, str]]:
         yield Fact(kind, owner, "bytes"), entry["bytes"]
 
 
-def _grant_on(names: dict[str, Any], grants: list[dict[str, Any]]) -> list[str]:
-    """The roles of the grant on these names, which is added if there is none."""
-    found = next((grant for grant in grants if grant == names | {"roles": grant["roles"]}), None)
-    if found is None:
-        grants.append(found := {"roles": [], **names})
-    roles: list[str] = found["roles"]
-    return roles
+def _grants(items: list[tuple[str, ...]]) -> list[dict[str, Any]]:
+    """The fewest grants for these roles, each with a kind of names and a name, or with neither."""
+    patterns: dict[str, dict[str, list[str]]] = {}
+    roles: dict[str, list[str]] = {}
+    for role, *scope in items:
+        if scope and scope[0] != "namespace":
+            patterns.setdefault(role, {}).setdefault(scope[0], []).append(scope[1])
+        else:
+            roles.setdefault(json.dumps({scope[0]: scope[1]} if scope else {}), []).append(role)
+    for role, names in patterns.items():
+        roles.setdefault(json.dumps(names), []).append(role)
+    return [{"roles": some, **json.loads(names)} for names, some in roles.items()]
 
 
 def _digest(value: object) -> int:

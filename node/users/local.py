@@ -58,8 +58,12 @@ class LocalUsers(msgspec.Struct, frozen=True):
         base = self.seen
         if self.written is not None and file.revision >= self.written.position:
             base = self.written
-        is_same = file.text == base.text and not base.is_restored
-        return None if is_same else merge(self.record, base, file)
+        replaced = self.written or base
+        if file.text == replaced.text and not base.is_restored and file.revision <= self.record.revision:
+            return None
+        if file.text == base.text != replaced.text:  # the deployment has put its file back
+            return Merged(None, base.position)
+        return merge(self.record, base, replaced, file)
 
     def taking(self, file: UsersText, now_us: int) -> tuple[LocalUsers, tuple[str, ...]]:
         """The state after the cluster has considered the file, and `Merged.ignored`. Keep that state only

@@ -5,6 +5,7 @@ restore, so a file can always say which revision it was written from.
 """
 
 import zlib
+from collections.abc import Iterable
 from functools import cached_property
 from typing import Annotated, NamedTuple
 
@@ -12,13 +13,14 @@ import msgspec
 from msgspec import Meta
 
 from allsource.node.users.facts import Fact, UsersText
+from allsource.storage.model.errors import Corrupt
 
 USERS_TYPE = "UsersSet"
 """The type of the events in `USERS_STREAM`."""
 USERS_PATH = "/v1/cluster/users"
 """The route that returns `StoredUsers`."""
-HISTORY_MAX = 2000
-"""How many earlier files the cluster recognizes as old."""
+HISTORY_MAX = 4000
+"""How many fingerprints of earlier files the cluster keeps. A revision adds two to four."""
 
 
 class UsersRecord(msgspec.Struct, frozen=True, dict=True):
@@ -39,13 +41,30 @@ class UsersRecord(msgspec.Struct, frozen=True, dict=True):
         """The parsed text."""
         return UsersText(self.text)
 
+    def last_change(self, fact: Fact) -> tuple[int, bool]:
+        """Its revision, or 0, and whether a command made it."""
+        return self.changed.get(_key(fact), (0, False))
+
     def revisions_of(self, file: UsersText) -> list[int]:
-        """The revisions that had this content, or were made from it."""
-        return [revision for revision, fingerprint in self.history if fingerprint == file.fingerprint]
+        """The revisions that had this very text, or were made from it."""
+        return [revision for revision, fingerprint in self.history if fingerprint == file.text_fingerprint]
 
     def has_considered(self, file: UsersText) -> bool:
-        """Whether replacing the file would lose no edit."""
-        return bool(self.revisions_of(file)) or not (file.facts or file.revision)
+        """Whether replacing the file would lose no edit of a fact."""
+        is_known = any(fingerprint == file.fingerprint for _, fingerprint in self.history)
+        return is_known or not (file.facts or file.revision)
+
+    def is_outdated(self, file: UsersText) -> bool:
+        """Whether the cluster has had this very text, and has moved on."""
+        revisions = self.revisions_of(file)
+        return bool(revisions) and self.revision not in revisions
+
+    def rolled_back_in(self, file: UsersText) -> tuple[str, ...]:
+        """If the file is outdated, who would lose access that a later file has given."""
+        lost = (
+            self.content.facts.keys() - file.facts.keys() if file.facts and self.is_outdated(file) else ()
+        )
+        return _owners(fact for fact in lost if fact.gives_access and not self.last_change(fact)[1])
 
     def supersedes(self, file: UsersText) -> bool:
         """Whether the file is outdated, and has no edit that the cluster lacks."""
@@ -58,11 +77,13 @@ class UsersRecord(msgspec.Struct, frozen=True, dict=True):
         revision = max(now_us, self.revision + 1, (file or content).revision + 1)
         before, after = self.content.facts, content.facts
         differing = {fact for fact, _ in before.items() ^ after.items()}
-        fingerprints = dict.fromkeys((content.fingerprint, (file or content).fingerprint))
+        result = UsersText(content.at(revision), content.users)
+        fingerprints = {content.fingerprint, result.text_fingerprint}
+        fingerprints |= {file.fingerprint, file.text_fingerprint} if file else set()
         return UsersRecord(
             revision,
-            content.at(revision),
-            [*self.history, *((revision, each) for each in fingerprints)][-HISTORY_MAX:],
+            result.text,
+            [*self.history, *((revision, each) for each in sorted(fingerprints))][-HISTORY_MAX:],
             self.changed | {_key(fact): (revision, file is None) for fact in sorted(differing)},
         )
 
@@ -72,8 +93,11 @@ class UsersRecord(msgspec.Struct, frozen=True, dict=True):
 
     @classmethod
     def decode(cls, data: bytes) -> UsersRecord:
-        """Parse the output of `encode`."""
-        return msgspec.json.decode(zlib.decompress(data), type=cls)
+        """Parse the output of `encode`. Raises `Corrupt`."""
+        try:
+            return msgspec.json.decode(zlib.decompress(data), type=cls)
+        except (zlib.error, msgspec.DecodeError) as error:
+            raise Corrupt(f"the stored users are unreadable: {error}") from None
 
 
 class StoredUsers(msgspec.Struct):
@@ -115,38 +139,56 @@ class Merged(NamedTuple):
     """The users and namespaces of which the file has an outdated state."""
 
 
-def merge(record: UsersRecord, base: Base, file: UsersText) -> Merged:
-    """Apply the change from `base` to `file` (rule 60). Raises `ConfigFault` if the result is invalid."""
-    revisions = record.revisions_of(file)
-    since_base = [each for each in revisions if each > base.position and each >= file.revision]
-    is_outdated = bool(revisions) and record.revision not in revisions
-    if is_outdated and not base.is_restored and (since_base or file.revision < base.content.revision):
-        return Merged(None, min(since_base, default=revisions[-1]))
-
+def merge(record: UsersRecord, base: Base, replaced: Base, file: UsersText) -> Merged:
+    """Apply a node's new file (rule 60). It has `replaced` one file, and was probably made from `base`.
+    Raises `ConfigFault` if the result is invalid."""
+    if file.revision > record.revision:  # a restore or a forced recovery has lost that revision
+        return Merged(file, record.revision)
     ours, theirs = record.content.facts, file.facts
-    merged, ignored = dict(ours), set()
-    for fact in dict.fromkeys((*ours, *theirs)):
-        if (wanted := theirs.get(fact)) == ours.get(fact):
+    differing = [fact for fact in dict.fromkeys((*ours, *theirs)) if ours.get(fact) != theirs.get(fact)]
+    if base.is_restored and (record.is_outdated(file) or not theirs):
+        return Merged(None, record.revision)
+    if record.is_outdated(file):
+        revisions = record.revisions_of(file)
+        since_base = [each for each in revisions if each > base.position]
+        if since_base or file.revision < base.content.revision:
+            return Merged(None, min(since_base, default=revisions[-1]), _owners(differing))
+
+    # A name that a command has removed can be used again, with a token that the cluster has never had.
+    new_users = {
+        fact.owner
+        for fact in differing
+        if fact.field == "tokens" and Fact("name", fact.owner) not in ours
+        if not record.last_change(fact)[0] and fact not in base.content.facts
+    }
+    # A YAML tool drops the revision with the comments, so only these show that a file precedes a command.
+    has_revoked = any(record.last_change(fact)[1] for fact in theirs.keys() - ours.keys())
+    is_dated = base.is_restored or file.revision > 0 or has_revoked
+    merged, ignored = dict(ours), []
+    for fact in differing:
+        changed_at, by_command = record.last_change(fact)
+        is_loss, is_gain = (fact.gives_access and fact not in side for side in (theirs, ours))
+        before = (replaced if is_loss else base).content
+        if 0 < changed_at <= file.revision or (fact.owner in new_users and not fact.is_credential):
+            pass  # the file knows of the fact's last change
+        elif theirs.get(fact) == before.facts.get(fact):
             continue
-        changed_at, by_command = record.changed.get(_key(fact), (0, False))
-        is_gain = fact.gives_access and fact not in ours
-        if not 0 < changed_at <= file.revision:  # the file was written before that change, or without it
-            if wanted == base.content.facts.get(fact):
-                continue
-            if (by_command and (is_gain or changed_at <= base.content.revision)) or (
-                base.is_restored and is_outdated and is_gain
-            ):
-                ignored.add(fact.owner)
-                continue
-        if wanted is None:
-            del merged[fact]
+        elif by_command and (is_gain or (changed_at <= before.revision and (is_dated or not is_loss))):
+            ignored.append(fact)
+            continue
+        if fact in theirs:
+            merged[fact] = theirs[fact]
         else:
-            merged[fact] = wanted
+            del merged[fact]
     if merged == theirs:  # keep its comments
-        content = None if file.at(record.revision) == record.text else file
+        content = None if file.at(record.revision) == record.text and record.revisions_of(file) else file
     else:
         content = None if merged == ours else UsersText.of(merged)
-    return Merged(content, record.revision, tuple(sorted(ignored)))
+    return Merged(content, record.revision, _owners(ignored))
+
+
+def _owners(facts: Iterable[Fact]) -> tuple[str, ...]:
+    return tuple(sorted({fact.owner for fact in facts}))
 
 
 def _key(fact: Fact) -> str:

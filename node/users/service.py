@@ -70,7 +70,10 @@ class ClusterUsers:
         suspicion_us: int,
         steady_us: Callable[[], int],
         wall_us: Callable[[], int],
+        publish: Callable[[UsersRecord], None] = lambda record: None,
     ) -> None:
+        """`publish` is called in a thread with each new revision."""
+        self._publish = publish
         self._watcher, self._storage, self._log = watcher, storage, log
         self._map, self._submit = cluster_map, submit
         self._steady_us, self._wall_us = steady_us, wall_us
@@ -223,6 +226,8 @@ class ClusterUsers:
             if replaces and await self._watcher.replace_file(file.text, local.record.text):
                 self._local = self._local.having_written(local.record)
             self._save()
+            if local.record.revision != self._applied:
+                await asyncio.to_thread(self._publish, local.record)
             self._applied = local.record.revision
             self._report()
 
@@ -266,12 +271,14 @@ class ClusterUsers:
                 taken, ignored = local, ()
             if taken.record.revision > self._logged:
                 await self._append(taken.record, version)
+            if taken is not local and file.text != local.record.text:
+                self._watcher.has_ignored_entries = bool(ignored)
             if taken is not local:
                 self._local = taken.knowing(self._local.record)
                 self._is_changed.set()
             if ignored:
                 self._log.warning(
-                    "a part of the users file was ignored, because a command has changed it since",
+                    "the users file has an outdated state of some entries, which is ignored",
                     entries=ignored,
                     hint="change these entries with `allsource users` or `allsource namespaces`",
                 )

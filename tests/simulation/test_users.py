@@ -20,7 +20,10 @@ def test_revoked_users_stay_revoked_and_the_nodes_agree():
     [
         pytest.param(Confirmation, "holds", lambda self, now_us: True, id="no confirmation"),
         pytest.param(
-            local, "merge", lambda stored, base, file: record.Merged(file, 0), id="the last file wins"
+            local,
+            "merge",
+            lambda stored, base, replaced, file: record.Merged(file, 0),
+            id="the last file wins",
         ),
     ],
 )

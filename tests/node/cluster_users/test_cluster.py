@@ -137,6 +137,23 @@ async def test_a_command_keeps_the_edits_of_a_file_that_no_node_has_read(cluster
     )
 
 
+async def test_a_name_that_the_cluster_has_is_not_added_to_a_file_with_edits(cluster):
+    await cluster.users("add", "carol", "--role", "read")
+    write_users(cluster.directory / "operator.yaml", *FIRST_USERS, listed("draft", [grant("read")]))
+    _, said = await cluster.users("add", "carol", "--role", "append", status=2)
+    assert "already has" in said
+
+
+async def test_a_restore_asks_about_an_earlier_file_that_lacks_a_user(cluster, tmp_path):
+    write_users(cluster.file("n2"), *FIRST_USERS, listed("by-hand", [grant("read")]))
+    await cluster.until_all(token_of("by-hand").text, OK)
+    await cluster.run("backup", tmp_path / "backups", "--config", cluster.config)
+    restored = UserCluster(tmp_path / "new")
+    restore = "restore", tmp_path / "backups", "--into", restored.config
+    assert "by-hand" in (await cluster.run(*restore, status=2))[1]
+    assert "by-hand" in (await cluster.run(*restore, "--users", "backup"))[1]
+
+
 async def test_a_command_fails_if_the_nodes_that_it_has_changed_before_are_silent(cluster, monkeypatch):
     await cluster.users("remove", "leaked")
     await cluster.stop()
@@ -181,7 +198,8 @@ async def test_a_restore_brings_back_no_removed_user(cluster, tmp_path, source):
     await cluster.stop()
 
     restored = UserCluster(tmp_path / "new")  # with the first files
-    shutil.copy(cluster.directory / "operator.yaml", restored.file("n1"))
+    if source == "backup":  # a node has told its checkpoints
+        shutil.copy(cluster.directory / "operator.yaml", restored.file("n1"))
     await restored.run("restore", *sources, "--into", restored.config)
     async with restored:
         assert await restored.statuses(LEAKED) == await restored.statuses(SHOP) == {UNAUTHORIZED}

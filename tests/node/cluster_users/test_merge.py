@@ -95,6 +95,34 @@ def test_an_edit_of_an_old_file_applies_without_undoing_commands():
     assert cluster.ignored == ("a", "b", "c")
 
 
+def test_another_pattern_in_an_old_grant_brings_no_revoked_role_back():
+    def alice(*roles, streams):
+        return listed("a", [grant(*roles, streams=streams)])
+
+    cluster = Cluster(file(alice("read", "append", streams="a-*")))
+    cluster.command(alice("read", streams="a-*"))
+    cluster.copy(file(alice("read", "append", streams="a-* b-*")), to=[0])
+    rights = cluster.record.content.users.named("a").rights
+    assert (rights.append_streams.beginnings, rights.read_streams.beginnings) == (("b-",), ("a-", "b-"))
+
+
+def test_a_deployment_can_use_a_removed_name_with_a_new_token():
+    cluster = Cluster(file(A, B))
+    cluster.command(A)
+    cluster.copy(file(A))
+    renewed = listed("b", [grant("read")], tokens=(2,))
+    cluster.copy(file(A, renewed | {"tokens": B["tokens"] + renewed["tokens"]}))
+    assert cluster.record.content.facts == file(A, renewed).facts
+
+
+def test_a_new_node_with_a_later_file_corrects_a_forced_recovery():
+    cluster = Cluster(file(A, B))
+    survivor = cluster.record
+    later = cluster.command(A)
+    cluster.record, cluster.nodes[0] = survivor, LocalUsers(Base(later.text))
+    assert cluster.copy(later, to=[0]) == ["a"]
+
+
 def test_a_file_that_knows_of_a_command_can_undo_it():
     cluster = Cluster(file(A, B))
     cluster.command(A, C)
@@ -106,6 +134,40 @@ def test_a_deployment_can_remove_a_user_that_it_took_over_from_a_command():
     cluster.command(A, B)
     cluster.copy(file(A, B))
     assert cluster.copy(file(A)) == ["a"]
+
+
+@pytest.mark.parametrize("written_by", ["command", "node"])
+@pytest.mark.parametrize("kept", [[A], []])
+def test_a_tool_that_drops_comments_can_remove_a_user_that_a_command_added(written_by, kept):
+    cluster = Cluster(UsersText(f"# The first file\n{file(A).text}"))
+    current = cluster.command(A, B)
+    if written_by == "command":
+        cluster.copy(current)
+    else:
+        cluster.nodes[0] = cluster.nodes[0].having_written(cluster.record)
+    assert cluster.copy(file(*kept), to=[0]) == names(file(*kept))
+
+
+def test_a_deployment_that_puts_its_file_back_changes_nothing():
+    cluster = Cluster(file(A))
+    cluster.command(A, B)
+    cluster.nodes[0] = cluster.nodes[0].having_written(cluster.record)
+    assert cluster.copy(file(A), to=[0]) == ["a", "b"]
+
+
+def test_a_restore_with_an_earlier_file_keeps_the_users_and_names_them():
+    cluster = Cluster(file(A))
+    cluster.copy(file(A, B), to=[0])
+    cluster.command(A, B, C)
+    cluster.restore()
+    assert cluster.record.rolled_back_in(file(A)) == ("b",)
+    assert cluster.copy(file(A)) == ["a", "b", "c"]
+
+
+def test_a_restore_with_an_empty_file_keeps_the_users():
+    cluster = Cluster(file(A))
+    cluster.restore()
+    assert cluster.copy(file()) == ["a"]
 
 
 def test_a_deployment_can_change_a_quota_that_a_command_has_set():
@@ -142,10 +204,8 @@ def test_facts_are_the_whole_content_of_a_file():
         {"name": "b", "certificate": True, "grants": [{"roles": ["read"], "namespace": "shop"}]},
     )
     rebuilt = UsersText.of(original.facts).users
-    assert (list(rebuilt), list(rebuilt.namespaces)) == (
-        list(original.users),
-        list(original.users.namespaces),
-    )
+    assert UsersText.of(original.facts).facts == original.facts
+    assert [each.rights for each in rebuilt] == [each.rights for each in original.users]
 
 
 @pytest.mark.parametrize("removed_by", ["command", "file"])
@@ -162,8 +222,8 @@ def test_a_restore_keeps_a_later_removal_that_one_file_has(removed_by):
     cluster = Cluster(file(A))
     cluster.copy(file(A, B))
     backup = cluster.record
-    newest = cluster.command(A) if removed_by == "command" else file(A)
+    newest = cluster.command(A) if removed_by == "command" else file(A, C)
     cluster.record = backup
     cluster.restore()
     cluster.copy(newest, to=[0])
-    assert cluster.copy(file(A, B), to=[1, 2]) == ["a"]
+    assert "b" not in cluster.copy(file(A, B), to=[1, 2])
