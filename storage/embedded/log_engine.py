@@ -41,11 +41,11 @@ from allsource.storage.model.answers import (
     StreamInfo,
 )
 from allsource.storage.model.appends.append import (
-    AppendPart,
     AppendRequest,
     accepts_later_time,
     compressed,
     may_change_timers,
+    may_shrink,
     size_of,
     with_parts,
 )
@@ -59,7 +59,7 @@ from allsource.storage.model.appends.decision import (
 )
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.batches import EventBatch, pack_rows
+from allsource.storage.model.batches import pack_rows
 from allsource.storage.model.chunks import (
     CHUNK_EVENTS_MAX,
     CHUNK_RAW_MAX,
@@ -155,6 +155,9 @@ async def _compressed_in_steps(request: AppendRequest) -> AppendRequest:
     each chunk, so only an event that exceeds a chunk goes to one."""
     parts, size = [], CHUNK_RAW_MAX
     for part in request.parts:
+        if not may_shrink(part):
+            parts.append(part)
+            continue
         chunks: list[Chunk] = []
         for chunk in part.chunks:
             if chunk.raw_size > CHUNK_RAW_MAX:
@@ -346,7 +349,7 @@ class LogEngine(LocalEngine):
         storage = self._storage
         self._sync.check_loop()
         # The caller may reuse its list meanwhile.
-        events = [some if isinstance(some, EventBatch) else tuple(some) for some in events]
+        events = [tuple(some) if isinstance(some, list) else some for some in events]
         valid = await self._order.prepare(self._validated_in_steps(request, events))
         self._still(storage)
         return await self._append_and_notify(*valid)
@@ -358,13 +361,15 @@ class LogEngine(LocalEngine):
         steps. No step changes the store, so a cancellation leaves nothing behind."""
         is_shared = has_other_work(asyncio.get_running_loop())
         parts, total = [], 0
-        for (stream, expected, chunks), rows in zip(request.parts, events or repeat(()), strict=False):
-            count = len(rows)
-            for start in range(0, 0 if chunks else count, _STEP_EVENTS):
-                if is_shared:
-                    await asyncio.sleep(0)
-                chunks += pack_rows(rows, start, min(start + _STEP_EVENTS, count), compress=False)
-            parts.append(AppendPart(stream, expected, chunks))
+        for part, rows in zip(request.parts, events or repeat(()), strict=False):
+            chunks, count = part.chunks, len(rows)
+            if not chunks:
+                for start in range(0, count, _STEP_EVENTS):
+                    if is_shared:
+                        await asyncio.sleep(0)
+                    chunks += pack_rows(rows, start, min(start + _STEP_EVENTS, count), compress=False)
+                part = part._replace(chunks=chunks)
+            parts.append(part)
             total += count
         if is_shared and total > _STEP_EVENTS:
             await asyncio.sleep(0)

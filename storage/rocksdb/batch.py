@@ -126,14 +126,17 @@ class RowBuilder:
         # The hottest code in this package. Keys are built inline, because each call would add 1 us.
         index, timestamp_us = entry.index, entry.timestamp_us
         number = labels = 0
+        stream, key, tag = "", b"", b""
         for ordinal, append in enumerate(entry.appends):
             place = keys.pack_place(index, ordinal)
             for part in append.parts:
                 if not part.chunks and is_filler(part):
                     number += 1
                     continue
-                stream, first_version, count = part.stream, part.first_version, part.count
-                key = prefix + stream.encode()
+                first_version, count = part.first_version, part.count
+                if part.stream != stream:
+                    stream = part.stream
+                    key, tag = prefix + stream.encode(), b""
                 if first_version == 1:
                     put(key, keys.pack_u64(timestamp_us), self._streams)
                 elif self._has_heads:
@@ -148,8 +151,9 @@ class RowBuilder:
                 put(key + keys.pack_after_name(first_version), value, self._slices)
                 put(prefix + part.first_id, place, self._ids)
                 if part.first_tag_number:
-                    tag = prefix + tag_of(stream).encode() + keys.pack_after_name(part.first_tag_number)
-                    put(tag, keys.pack_tag_slice(index, number, count), self._tags)
+                    tag = tag or prefix + tag_of(stream).encode()
+                    value = keys.pack_tag_slice(index, number, count)
+                    put(tag + keys.pack_after_name(part.first_tag_number), value, self._tags)
                 if type(part) is LabelledPart:
                     labels += len(part.labels)
                 number += 1

@@ -20,7 +20,7 @@ from allsource.node.requests.context import AppendContext, Consensus
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
 from allsource.node.requests.write.decider import Decider, Searching, Skipping
-from allsource.node.requests.write.large_appends import HUGE_BYTES, LargeAppends, cost_in_bytes
+from allsource.node.requests.write.large_appends import HUGE_BYTES, LargeAppends, costs_at_least
 from allsource.node.requests.write.pending import PendingAppends, Responder
 from allsource.node.requests.write.policy import AppendPolicy
 from allsource.node.requests.write.proposer import Proposer
@@ -114,7 +114,7 @@ class Batcher:
         except QueueFull as error:
             self._responder.refuse(context, error)
         else:
-            if cost_in_bytes(context) >= HUGE_BYTES:
+            if costs_at_least(context, HUGE_BYTES):
                 self._large.queued_huge()
             self._driver.schedule()
 

@@ -94,7 +94,7 @@ class LargeAppends:
         if context is None or context.reply is None or context is self._oversized:
             return None
         large_bytes = CHECKED_APART_BYTES if shared else HUGE_BYTES
-        if context is not self.costly and cost_in_bytes(context) < large_bytes:
+        if context is not self.costly and not costs_at_least(context, large_bytes):
             return None
         if not self._replica.is_leader(context.partition):
             return None
@@ -152,10 +152,12 @@ class LargeAppends:
             pass
 
 
-def cost_in_bytes(context: AppendContext) -> int:
-    """The size of an append's unpacked events and the cost of its timers, or its memory if that is more."""
+def costs_at_least(context: AppendContext, limit: int) -> bool:
+    """Whether an append's memory, or its unpacked events and the cost of its timers, reach this size."""
+    if context.size >= limit:
+        return True
     request = context.request
     size = _TIMER_BYTES * (len(request.timers) + len(request.cancelled_timers))
     for part in request.parts:
         size += size_of(part.chunks)
-    return size if size > context.size else context.size
+    return size >= limit

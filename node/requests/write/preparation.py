@@ -93,6 +93,7 @@ class _Prefetched:
 
     def __init__(self, view: LogView) -> None:
         self._view = view
+        self.place_of_append = view.place_of_append  # `__getattr__` would cost as much as the lookup
         self._expired: dict[Place, bool] = {}
         self._heads: dict[str, tuple[int, int]] = {}
         self._deleted: dict[str, DeletionState] = {}

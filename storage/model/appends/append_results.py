@@ -62,17 +62,16 @@ def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
 
 
 def _streams_of(parts: Sequence[Part]) -> tuple[AppendedStream, ...]:
-    by_stream: dict[str, AppendedStream] = {}
-    for part in parts:
-        before = by_stream.get(part.stream)
-        first = part.first_version if before is None else before.first_version
-        by_stream[part.stream] = AppendedStream(part.stream, first, part.last_version)
-    return tuple(by_stream.values())
+    firsts = {part.stream: part.first_version for part in reversed(parts)}
+    lasts = {part.stream: part for part in parts}
+    return tuple([AppendedStream(name, firsts[name], last.last_version) for name, last in lasts.items()])
 
 
 def _last_tag_number(parts: Sequence[Part], count: int) -> int:
     """The number of the last of these `count` events under their streams' {tag}; 0 if they share none."""
-    if not parts or not parts[0].first_tag_number or len({tag_of(part.stream) for part in parts}) > 1:
+    if not parts or not parts[0].first_tag_number:
+        return 0
+    if len({tag_of(stream) for stream in {part.stream for part in parts}}) > 1:
         return 0
     return min([part.first_tag_number for part in parts]) + count - 1
 

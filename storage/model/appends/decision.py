@@ -175,28 +175,30 @@ def decide(
     data: list[bytes] = []
     numbers: dict[str, int] = {}  # by tag, the last number that the earlier parts have taken
     versions: dict[str, int] = {}  # by stream, the last such version
-    several = len(request.parts) > 1
+    previous, version, index, tag = "", 0, 0, ""
     for stream, expected, chunks in request.parts:
-        if stream.startswith(DELETIONS):
-            return _decide_deletion(request, log, may_skip, checked_to != NUMBER_MAX)
+        if stream != previous:  # a stream has a part for each id that the caller has chosen
+            if stream.startswith(DELETIONS):
+                return _decide_deletion(request, log, may_skip, checked_to != NUMBER_MAX)
+            version, index = log.head(stream)
+            if decided:
+                versions[previous] = decided[-1].last_version
+                version = versions.get(stream, version)
+            previous, tag = stream, tag_of(stream) if "{" in stream else ""
         count, first_id, types = checked[len(decided)]
-        version, index = log.head(stream)
-        if several:
-            version = versions.get(stream, version)
-            versions[stream] = abs(version) + count
-        if version < 0:  # the stream is deleted; reopening it continues after its old version
-            if (refused := _decide_reopening(stream, expected, log)) is not None:
-                return ExpectationFailed(refused, index)
-            version, expected = -version, ANY
-        if expected != ANY and not is_met(expected, version):
+        if version < 0 and (refused := _decide_reopening(stream, expected, log)) is not None:
+            return ExpectationFailed(refused, index)
+        if expected != ANY and version >= 0 and not is_met(expected, version):
             return ExpectationFailed(WrongExpectedVersion(stream, show_expected(expected), version), index)
+        version = abs(version)  # reopening a deleted stream continues after its old version
         first_number = 0
-        if "{" in stream and (tag := tag_of(stream)):
+        if tag:
             first_number = (numbers.get(tag) or log.tag(tag)[0]) + 1
             numbers[tag] = first_number + count - 1
         decided.append(Part(stream, version + 1, count, first_id, first_number, types, chunk_heads(chunks)))
         for chunk in chunks:
             data.append(chunk.data)
+        version += count
     if request.labels:
         decided = [with_content(p, p.chunks, own) for p, own in zip(decided, request.labels, strict=True)]
     # `keeping` advances a mark that flags the append, so that its ids outlast the deduplication window.

@@ -13,6 +13,7 @@ from allsource.storage.model.appends.append import (
     STREAMS_MAX,
     AppendPart,
     AppendRequest,
+    append_parts,
     check_append,
     check_append_in_steps,
     deletion_request,
@@ -20,6 +21,7 @@ from allsource.storage.model.appends.append import (
 )
 from allsource.storage.model.appends.append_results import result_of, result_of_retry
 from allsource.storage.model.appends.decision import DuplicateIds, ExpectationFailed
+from allsource.storage.model.batches import EventBatch
 from allsource.storage.model.chunks import (
     COMPRESS_FROM,
     CheckedEvents,
@@ -280,10 +282,27 @@ def test_content_is_checked(wanted: tuple[AppendPart, ...], limits: Limits, erro
 
 
 def test_a_large_append_may_be_checked_a_chunk_at_a_time() -> None:
-    wanted = request(("{a}", events(600)), ("{a}b", events(2)))
+    wanted = request(("{a}", events(600)), ("{a}b", events(256)))
     chunks = sum(len(part.chunks) for part in wanted.parts)
     assert chunks == 4
     assert in_steps(wanted, Limits()) == (chunks, check_append(wanted, Limits()))
+
+
+@pytest.mark.parametrize(("size", "count", "pauses"), [(10, 1000, 19), (COMPRESS_FROM * 40, 10, 5)])
+def test_small_parts_share_a_step(size: int, count: int, pauses: int) -> None:
+    wanted = request(*[("a", [NewEvent.json("Noted", "x" * size)]) for _ in range(count)])
+    assert in_steps(wanted, Limits()) == (pauses, check_append(wanted, Limits()))
+
+
+def test_the_rows_of_a_batch_with_own_ids_give_the_result_of_its_chunks() -> None:
+    rows: list[Any] = []
+    batch = EventBatch(["A", "B", "A"], [b"1", b"2", b"3" * 2000], id=new_event_id())
+    wanted = AppendRequest(append_parts("a", batch, "any", rows=rows))
+    assert [part.first_id for part in check_append(wanted, Limits())] == list(batch.ids)
+    assert check_append(wanted, Limits(), rows=rows) == check_append(wanted, Limits())
+    for limits in (Limits(event_bytes_max=1024), Limits(append_events_max=2)):
+        with pytest.raises(TooLarge):
+            check_append(wanted, limits, rows=rows)
 
 
 def test_the_size_of_an_append_is_its_unpacked_size() -> None:
