@@ -40,6 +40,7 @@ from tests.waiting import until
 
 PROBES = {"GET /health/live", "GET /health/ready", "GET /health/stoppable"}
 OF_OPERATORS = (
+    "/v1/cluster/users",
     *(
         f"/v1/cluster/{change}"
         for change in (
