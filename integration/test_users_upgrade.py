@@ -11,6 +11,8 @@ from tests.support.user_cluster import in_thread
 
 pytestmark = pytest.mark.tooling
 
+SHOP = {"namespace": "shop", "prefixes": ["shop-"], "bytes": "1GiB"}
+
 
 async def test_a_removal_holds_through_an_upgrade_and_a_rollback(clusters: Clusters) -> None:
     config = clusters.config(
@@ -19,7 +21,7 @@ async def test_a_removal_holds_through_an_upgrade_and_a_rollback(clusters: Clust
     release, cluster = build_of(PREVIOUS), await clusters.adopt(config)
     for node in cluster.ids:
         write_users(
-            config.with_name(f"users-{node}.yaml"), *[listed(name, [grant("read")]) for name in "abc"]
+            config.with_name(f"users-{node}.yaml"), SHOP, *[listed(name, [grant("read")]) for name in "abc"]
         )
 
     async def is_removed(name: str) -> None:
@@ -47,6 +49,11 @@ async def test_a_removal_holds_through_an_upgrade_and_a_rollback(clusters: Clust
 
     release.put_into(cluster, "n1")
     await cluster.start_all()
+    for words in (("status",), ("backup", config.with_name("backups")), ("namespaces", "list")):
+        status, _, said = await in_thread(
+            *words, "--config", config, "--node", cluster.addresses[0], "--timeout", 60
+        )
+        assert status == 0, said
     assert "older release" in await remove("a")
     await restart("n1", upgrade)
     assert "older release" not in await remove("b")

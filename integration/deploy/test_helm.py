@@ -210,7 +210,9 @@ def test_the_cron_job_and_the_service_monitor_reach_a_secured_node(network: Netw
     config.write_text(objects["ConfigMap", "allsource"]["data"]["allsource.yaml"])
     command, outside = [sys.executable, "-m", "allsource"], os.environ | env
     run(*command, "certs", "init", config, "--name", "allsource.shop.svc", env=outside)
-    token = run(*command, "users", "add", config, "prometheus", "--role", "ops", env=outside).strip()
+    token = run(
+        *command, "users", "add", config, "prometheus", "--role", "ops", "--file-only", env=outside
+    ).strip()
     run("chown", "-R", "10001", etc)
     node = network.start(Spec("allsource-0", env, {"/etc/allsource": etc}))
     network.publish({"allsource-0.allsource-nodes.shop.svc.cluster.local": node.address})

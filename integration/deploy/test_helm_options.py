@@ -191,7 +191,7 @@ def test_the_test_pod_and_certs_check_pass_on_a_secured_pod(network: Network) ->
     env = {"ALLSOURCE_CLUSTER_SECRET": "long-enough-secret", "ALLSOURCE_NODE_ID": "allsource-0"}
     command, outside = [sys.executable, "-m", "allsource"], os.environ | env
     run(*command, "certs", "init", config, env=outside)
-    run(*command, "users", "add", config, "app", "--role", "read", env=outside)
+    run(*command, "users", "add", config, "app", "--role", "read", "--file-only", env=outside)
     as_a_secret_volume(etc / "tls")
     as_a_secret_volume(etc / "users")
     env["ALLSOURCE_CONFIG"] = "/etc/allsource/config/allsource.yaml"

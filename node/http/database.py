@@ -22,9 +22,18 @@ from allsource.node.http.queries import TIMEOUTS, Query
 from allsource.node.http.responses import respond
 from allsource.node.http.scavenge import ScavengeRoutes
 from allsource.node.http.top import TopRoutes
+from allsource.node.http.users import UserRoutes
 from allsource.storage.model.errors import Unavailable
 
-_NEED_NODES = (ActivityRoutes, BackupRoutes, CheckpointRoutes, MembershipRoutes, ScavengeRoutes, TopRoutes)
+_NEED_NODES = (
+    ActivityRoutes,
+    BackupRoutes,
+    CheckpointRoutes,
+    MembershipRoutes,
+    ScavengeRoutes,
+    TopRoutes,
+    UserRoutes,
+)
 _MAY_ONLY_READ = ("waitForGroup", "setRetention", "resumeRetention", "eraseByLabel")
 """The first only waits, and the others have a dry run. The service refuses their appends."""
 READ_ONLY = "this server runs with --read-only; nothing was changed"

@@ -58,7 +58,10 @@ class Shop(Site):
         self.old.write_text(yaml.safe_dump({**settings, "auth": {"users_file": "users.yaml"}}))
         self.tokens = {}
         for name, roles in roles_by_name.items():
-            assert run(["users", "add", name, *(f"--role={role}" for role in roles.split())]) == 0
+            assert (
+                run(["users", "add", name, "--file-only", *(f"--role={role}" for role in roles.split())])
+                == 0
+            )
             self.tokens[name] = self._capsys.readouterr().out.strip()
         file = self.old.with_name("users.yaml")
         users = yaml.safe_load(file.read_text())
