@@ -19,7 +19,6 @@ from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.health import why_silent
 from allsource.cluster.protocol.group_reads import GroupReads
 from allsource.cluster.protocol.requests import (
-    AppendResult,
     HiddenGroups,
     ReadHiddenGroups,
     ReadMark,
@@ -171,7 +170,7 @@ class ErasureReceipts:
             covered,
             request.destroyed,
             partial(self._files, user, scope, request, timeout_s),
-            self._move_mark,
+            self._ask,
             unseen=self._unseen,
             audience=scope and audience_of(user, scope, self._users()),
         )
@@ -191,10 +190,6 @@ class ErasureReceipts:
 
     async def _ask(self, request: Request, kind: type[Any] = object) -> Any:
         return await call(self._serving().requests.service.submit, request, kind)
-
-    async def _move_mark(self, mark: Mark) -> None:
-        partitions = self._serving().placement.reconciler.map.partitions
-        await self._ask(marks_alone(0, [mark], partitions), AppendResult)
 
     async def _files(
         self,
@@ -325,7 +320,9 @@ class ErasureReceipts:
             raise InvalidRequest(f"{min(unknown)!r} is not the id of a data directory that was removed")
         for directory in directories:
             with suppress(MarkRefused):  # it is recorded already
-                await self._move_mark(Mark(_DESTROYED + directory + within, 1, 0))
+                await self._ask(
+                    marks_alone(0, [Mark(_DESTROYED + directory + within, 1, 0)], now.partitions)
+                )
 
     async def _directory(self, covered: ReceiptId, within: str, directory: str, version: int) -> DataCopy:
         """A data directory that this version of the cluster map has removed."""

@@ -1,9 +1,9 @@
-"""Finds which deletions a receipt covers, and puts the receipt together (rule 142)."""
+"""Puts a receipt together (rule 142)."""
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from allsource.common.receipts.deleted_labels import DeletedLabels, MoveMark, is_confirmation
+from allsource.common.receipts.covered import Append, record_counts, whole_store_id
+from allsource.common.receipts.deleted_labels import DeletedLabels, is_confirmation
 from allsource.common.receipts.read_models import Audience, ReceiptStore, group_copies, groups_for
 from allsource.storage.model.deletion.erasure_receipt import (
     UNSEEN,
@@ -14,8 +14,8 @@ from allsource.storage.model.deletion.erasure_receipt import (
     of_another_store,
     store_digest,
 )
-from allsource.storage.model.errors import NotFound
-from allsource.storage.model.partition import deletions_stream
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.queries import marks_alone
 
 
 async def issue(
@@ -23,7 +23,7 @@ async def issue(
     covered: ReceiptId | None,
     destroyed: Sequence[str],
     files: Callable[[ReceiptId], Awaitable[Sequence[DataCopy]]],
-    move_mark: MoveMark,
+    append: Append,
     *,
     unseen: Sequence[str] = (),
     audience: Audience | None = None,
@@ -31,11 +31,14 @@ async def issue(
     """The receipt with this id, or a new one. `files` reports on the store's own files, and `unseen` are
     the copies of them that it cannot see. It first records the confirmations of read models in
     `destroyed`. Raises `InvalidRequest` for an id of another store."""
-    newest = await asyncio.gather(*[_newest_record(store, p) for p in range(store.partition_count)])
-    versions, times_us = zip(*newest, strict=True)
-    now = ReceiptId(sum(versions), max(times_us), store_digest(await store.founding_id()))
-    covered = covered or now
-    if covered.store != now.store or covered.deletions > now.deletions:
+
+    async def move_mark(mark: Mark) -> None:
+        await append(marks_alone(0, [mark], store.partition_count))
+
+    store_id = store_digest(await store.founding_id())
+    covered = covered or await whole_store_id(store, store_id, append)
+    versions = await record_counts(store)
+    if covered.store != store_id or covered.deletions > sum(versions):
         raise of_another_store(covered)
     partitions = [partition for partition, version in enumerate(versions) if version]
     groups, scope = await groups_for(store, audience), audience.scope if audience else None
@@ -49,13 +52,3 @@ async def issue(
     if audience is None:
         return ErasureReceipt(str(covered), copies, unseen)
     return ErasureReceipt(str(covered), copies, (*unseen, *UNSEEN_IN_NAMESPACE), audience.scope.namespaces)
-
-
-async def _newest_record(store: ReceiptStore, partition: int) -> tuple[int, int]:
-    """The version and the timestamp of a partition's newest deletion record; 0 if it has none."""
-    try:
-        stream = deletions_stream(partition, store.partition_count)
-        page = await store.read_stream(stream, limit=1, backward=True)
-    except NotFound:
-        return 0, 0
-    return page.current_version, max((event.timestamp_us for event in page.events), default=0)

@@ -26,9 +26,7 @@ from allsource.storage.model.deletion.erasure_receipt import (
     not_scavenged,
     with_erased_timers,
 )
-from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.queries import marks_alone
 
 _KIND = "database"
 
@@ -74,15 +72,15 @@ class Receipts:
             raise InvalidRequest("only a cluster limits a receipt to some streams; leave out the prefix")
         covered = ReceiptId.parse(request.receipt_id) if request.receipt_id else None
         reads, files = GroupReads(self._ask, self._store.partition_count), partial(self._files, request)
-        return await issue(reads, covered, request.destroyed, files, self._move_mark, unseen=self._unseen)
+        return await issue(reads, covered, request.destroyed, files, self._move_marks, unseen=self._unseen)
 
     async def _ask(self, read: ReadRequest | DescribeCluster) -> Result:
         loop, (partition, _) = asyncio.get_running_loop(), route_of(read, self._store.partition_count)
         return await self._read(Call(0, read, partition, False, 0, loop.time(), loop.create_future()))
 
-    async def _move_mark(self, mark: Mark) -> None:
+    async def _move_marks(self, request: AppendRequest) -> None:
         """It is safe to repeat."""
-        await self._append(marks_alone(0, [mark], self._store.partition_count), 0)
+        await self._append(request, request.partition)
 
     async def _files(self, request: ReadReceipt, covered: ReceiptId) -> list[DataCopy]:
         store, name, scavenge = self._store, self._store.description, self._scavenge

@@ -8,16 +8,16 @@ before an upgrade or a crash. It lists only the usual names, so that it costs no
 """
 
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from itertools import batched
 
 from allsource.storage.concurrency.tasks import gather_all
-from allsource.storage.engine import Engine
-from allsource.storage.model.answers import StreamInfo
+from allsource.storage.engine import Engine, events
+from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.appends.append import deletion_request
-from allsource.storage.model.deletion.deletions import expiry
-from allsource.storage.model.deletion.snapshots import source_of
-from allsource.storage.model.errors import AllsourceError, NotFound, StreamDeleted
+from allsource.storage.model.deletion.deletions import expiry, supersession
+from allsource.storage.model.deletion.snapshots import Source, source_of
+from allsource.storage.model.errors import AllsourceError, NotFound, StreamDeleted, WrongExpectedVersion
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.reads.pages import ReadStream, StreamPage
 from allsource.storage.model.stream_names.snapshots import keeps_only_newest
@@ -30,17 +30,28 @@ _AT_ONCE = 16
 async def remove_superseded(engine: Engine, stream: str) -> int:
     """Delete all before a stream's last event, if that is a snapshot. Returns the stream's version, or 0 if
     it is not found. Raises the errors of the engine."""
-    with suppress(NotFound, StreamDeleted):
+    with suppress(NotFound, StreamDeleted, WrongExpectedVersion):
         page: StreamPage = await engine.submit(ReadStream(stream, limit=1, forward=False))
         for newest in page.events() if keeps_only_newest(stream) else ():
-            if page.info().first_version < newest.version and source_of(newest):
+            if page.info().first_version < newest.version and (source := source_of(newest)):
+                command = expiry if await _has_outdated(engine, stream, source) else supersession
                 request = deletion_request(
-                    expiry(stream, newest.version), new_event_id(), engine.partition_count
+                    command(stream, newest.version), new_event_id(), engine.partition_count
                 )
                 # It must not advance the partition's time, or an import could not keep its events' times.
                 await engine.submit(request._replace(timestamp_us=newest.timestamp_us))
         return page.current_version
     return 0
+
+
+async def _has_outdated(engine: Engine, stream: str, newest: Source) -> bool:
+    """Whether an earlier snapshot may hold removed data. A load can store one after a scavenge."""
+    if newest.removals != Removals():
+        async with aclosing(events(engine, ReadStream(stream, limit=_AT_ONCE))) as snapshots:
+            async for each in snapshots:
+                if source_of(each) != newest:
+                    return True
+    return False
 
 
 async def sweep(engine: Engine, infos: AsyncIterator[StreamInfo]) -> None:

@@ -1,7 +1,7 @@
 """The receipt of an erasure: each known copy of the data, and whether it is clear (rule 142).
 
 A receipt covers all deletion records that existed when it was first issued. Its id says which those are, so
-nothing is stored for it, and it can be asked for again. One that is limited to some streams has an alias in
+it can be asked for again. One that is limited to some streams has an alias in
 place of their number, under which the cluster stores what it covers (rule 159).
 """
 
@@ -85,7 +85,7 @@ class ReceiptId(NamedTuple):
     deletions: int
     """Their number in all partitions."""
     until_us: int
-    """The timestamp of the newest."""
+    """The timestamp of the newest that needs a receipt (rule 163)."""
     store: str
     """See `store_digest`."""
     alias: int = 0

@@ -1,5 +1,6 @@
 """One team's erasure, receipt, scavenge and undelete neither end, block nor reveal another team's."""
 
+import asyncio
 import json
 import shutil
 import time
@@ -10,6 +11,7 @@ import pytest
 
 from allsource import NewEvent
 from allsource.client import AccessDenied, ErasureIncomplete, InvalidRequest, Mark
+from allsource.common.receipts import covered
 from allsource.node.checkpoints import ScavengeControl
 from allsource.node.requests.internal import call
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -149,6 +151,35 @@ async def test_a_team_sees_neither_the_number_nor_the_time_of_anothers_erasures(
             await crm.erase_by_label(LABELS, prefix="shop-")
         with pytest.raises(InvalidRequest):
             await crm.erasure_receipt(str(ReceiptId.parse(before.receipt_id)._replace(until_us=1)))
+
+
+async def test_no_number_of_other_deletions_changes_a_teams_receipt(teams, monkeypatch):
+    async def churn(times):
+        for _ in range(times):
+            await asyncio.gather(*[shop.truncate("shop-1", 2) for _ in range(10)])
+
+    def counting(newest, records, scope, after=covered.Newest.after):
+        read.extend(records := list(records))
+        return after(newest, records, scope)
+
+    read = []
+    monkeypatch.setattr(covered, "PAGE", 3)
+    monkeypatch.setattr(covered.Newest, "after", counting)
+    async with teams.client_of("shop") as shop, teams.client_of("crm") as crm:
+        untouched = await crm.erasure_receipt()
+        await churn(1)
+        assert await crm.erasure_receipt() == untouched
+        for stream in ("crm-1", "crm-2", "crm-3", "crm-4"):  # in both partitions
+            await crm.append(stream, NewEvent.json("T"))
+            await crm.erase(stream)
+        assert (await teams.receipt("crm"))["complete"]
+        before = await crm.erasure_receipt()
+        await churn(3)
+        assert await crm.erasure_receipt() == before
+        read.clear()
+        assert await crm.erasure_receipt() == before
+        assert before.is_complete
+        assert len(read) <= 4 * covered.PAGE
 
 
 async def test_a_receipt_for_prefixes_that_no_user_has_is_confirmed_on_all_nodes(opened):
