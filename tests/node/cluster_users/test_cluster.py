@@ -7,6 +7,8 @@ import time
 
 import pytest
 
+from allsource.cli.users_api import UsersApi
+from allsource.cli.web import web_of
 from allsource.client import ConnectionRefused, InvalidRequest, NewEvent, Unavailable
 from allsource.node.admission import watcher
 from allsource.node.admission.file import read_users
@@ -69,6 +71,18 @@ async def test_a_command_changes_users_whose_file_has_aliases(tmp_path):
         assert "*id" in one.file("n1").read_text()
         await one.users("remove", "leaked", "root")
         assert (await one.statuses(LEAKED), await one.statuses(SHOP)) == ({UNAUTHORIZED}, {OK})
+
+
+async def test_a_repeated_change_of_the_users_acts_once(cluster):
+    def api(node):
+        return UsersApi(web_of(cluster.settings), [f"127.0.0.1:{cluster.settings.node(node).http_port}"])
+
+    first = (await api("n1").read()).record
+    text = first.text.replace("name: shop", "name: store")
+    changes = [await api(node).replace(first.revision, text) for node in cluster.running]
+    assert len({each.record.revision for each in changes} - {first.revision}) == 1
+    await cluster.users("remove", "store")
+    assert await api("n2").replace(first.revision, text) is None
 
 
 async def test_a_node_that_was_down_accepts_no_removed_user(cluster):

@@ -312,6 +312,7 @@ MEMBERSHIP = {
 def test_every_writing_route_has_a_check():
     operations = [route.handler.operation for route in http_app.http_app().router.routes()]
     checked = {name for names in (ON_ANY_NODE | ON_ONE_NODE).values() for name in names}
+    checked.add("setUsers")  # by `test_a_repeated_change_of_the_users_acts_once`
     assert {each.name for each in operations if each.takes_key} == {*checked, *ADMINISTRATION, *MEMBERSHIP}
 
 
