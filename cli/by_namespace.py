@@ -57,6 +57,16 @@ def namespace_of(target: Target, name: str) -> Namespace:
     return known[name]
 
 
+def prefixes_of(namespaces: Iterable[Namespace]) -> tuple[str, ...]:
+    """The prefixes of all their streams."""
+    return tuple(prefix for each in namespaces for prefix in each.stream_prefixes)
+
+
+def with_prefixes(namespaces: Iterable[Namespace], prefixes: Sequence[str]) -> Namespace | None:
+    """The namespace whose streams have exactly these prefixes."""
+    return next((each for each in namespaces if set(each.stream_prefixes) == set(prefixes)), None)
+
+
 def check_within(namespace: Namespace | None, name: str | None) -> None:
     """Raise `UsageError` if a stream or a prefix is given, and reaches outside the namespace."""
     if namespace and name is not None and not name.startswith(namespace.stream_prefixes):

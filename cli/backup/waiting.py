@@ -3,13 +3,16 @@
 import asyncio
 import re
 from collections import Counter
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.targets import Target
 from allsource.cluster.membership.liveness import DOWN
+from allsource.storage.model.deletion.erasure_receipt import namespaces_text
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.stream_names.namespaces import Namespace, Namespaces
 
 _AGE_METRIC = re.compile(rb"^allsource_backup_age_seconds(?:\{.*\})? ([0-9][0-9.e+-]*)$", re.MULTILINE)
 """Does not match NaN, which means that the node knows of no backup."""
@@ -26,20 +29,24 @@ class Waiting(NamedTuple):
     failures: dict[str, str]
     """By node, why it has not said which deletions it keeps."""
 
-    def describe(self) -> str:
-        """What the nodes keep, and why that is uncertain; empty if they certainly keep nothing."""
+    def describe(self, namespaces: Iterable[Namespace] = ()) -> str:
+        """What the nodes keep, and why that is uncertain; empty if they certainly keep nothing. It names
+        those of the `namespaces` that have one of the most recent deletions."""
         if self.is_complete and not self.total:
             return ""
         number = pluralize(self.total, "deletion")
+        owners = map(Namespaces(namespaces).owning, (each["stream"] for each in self.deletions))
+        names = tuple(sorted({each.name for each in owners if each}))
+        whose = f", including those in {namespaces_text(names)}" if names else ""
         if self.is_complete:
-            return f"the nodes keep the events of {number} for the next backup"
+            return f"the nodes keep the events of {number} for the next backup{whose}"
         kept = f"keep the events of at least {number}" if self.total else "may keep deleted events"
         why = (
             f"{', '.join(self.failures)} did not report them"
             if self.failures
             else "the nodes could not count all of them"
         )
-        return f"the nodes {kept} for the next backup ({why})"
+        return f"the nodes {kept} for the next backup ({why}){whose}"
 
 
 async def newest_backup_age(target: Target, cluster: ClusterStatus) -> tuple[float | None, dict[str, str]]:

@@ -119,7 +119,6 @@ async def _in_export(export: ExportedErasures, client: Client, until_us: int) ->
             return DataCopy(_EXPORT, name)
     except AccessDenied as error:
         return DataCopy(_EXPORT, name, error.message, "ask for the receipt as a user who may export it")
-    step = (
-        f"continue it with `{to_type('export', name, *export.options())}`, or replace it with a new export"
-    )
+    again = to_type("export", name, *await export.options(client))
+    step = f"continue it with `{again}`, or replace it with a new export"
     return DataCopy(_EXPORT, name, "it has data that was erased after its export", step)

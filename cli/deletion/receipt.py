@@ -8,31 +8,28 @@ from typing import Any
 
 import click
 
-from allsource.cli.by_namespace import namespace_of, namespace_option
+from allsource.cli.by_namespace import namespace_of, prefixes_of
 from allsource.cli.deletion.next_steps import Options, connection_options, for_store
 from allsource.cli.deletion.outside import NamedCopies
+from allsource.cli.deletion.reading import read_patiently
+from allsource.cli.deletion.scope import warn_of_whole_store
 from allsource.cli.loop import run_loop
 from allsource.cli.options import json_option
 from allsource.cli.output import echo_json, note, say, to_type
 from allsource.cli.targets import Target, target_options
-from allsource.client import Client, DataCopy, ErasureReceipt
-from allsource.client.client import read_receipt
+from allsource.client import DataCopy, ErasureReceipt
 from allsource.cluster.protocol.requests import ReadReceipt
 from allsource.storage.model.deletion.erasure_receipt import START, ReceiptId, namespaces_text, receipt_json
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
     InvalidRequest,
-    Overloaded,
-    Unavailable,
 )
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.stream_names.namespaces import Namespace
 
 POLL_S = 0.25
 PROGRESS_S = 2.0
-SILENCE_S = 15.0
-"""How long the store may fail to give the receipt."""
 ATTEMPTS = 3
 """A node that restarts, or a change of the cluster map, needs another scavenge. So does a poll that
 reaches another node, which does not know that one is starting."""
@@ -62,7 +59,13 @@ def copy_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.command()
 @target_options
 @click.argument("receipt_id", metavar="[ID]", required=False)
-@namespace_option("Cover only this namespace, as the receipt of one of its users does.")
+@click.option(
+    "--namespace",
+    "names",
+    multiple=True,
+    metavar="NAME",
+    help="Cover only this namespace, as the receipt of one of its users does; repeatable.",
+)
 @copy_options
 @click.option(
     "--destroyed",
@@ -76,7 +79,7 @@ def receipt(
     target: Target,
     receipt_id: str | None,
     *,
-    namespace: str | None,
+    names: tuple[str, ...],
     backups: tuple[str, ...],
     exports: tuple[Path, ...],
     destroyed: tuple[str, ...],
@@ -92,10 +95,16 @@ def receipt(
     Each copy is clear, or has its next step. The exit status is 0 only if all are clear.
     """
     request = ReadReceipt("" if receipt_id is None else str(ReceiptId.parse(receipt_id)), True, destroyed)
-    selected = None if namespace is None else namespace_of(target, namespace)
-    return give_receipt(
-        target, NamedCopies(backups, exports), request, echo_json if as_json else None, selected
-    )
+    selected = [namespace_of(target, name) for name in dict.fromkeys(names)]
+    named = NamedCopies(backups, exports)
+    if not (selected or target.database):
+        run_loop(_warn_of_whole_store(target, request.receipt_id))
+    return give_receipt(target, named, request, echo_json if as_json else None, selected)
+
+
+async def _warn_of_whole_store(target: Target, receipt_id: str) -> None:
+    async with target.connect() as client:
+        await warn_of_whole_store(target, client, receipt_id)
 
 
 def give_receipt(
@@ -103,13 +112,12 @@ def give_receipt(
     named: NamedCopies,
     request: ReadReceipt,
     show_json: Callable[[Any], None] | None,
-    namespace: Namespace | None,
+    namespaces: Sequence[Namespace],
 ) -> int:
     """Wait for a receipt, and print it as text or pass it to `show_json`. Returns the exit status."""
     store = connection_options(click.get_current_context().params)
-    if namespace is not None:
-        request = request._replace(prefixes=namespace.stream_prefixes)
-        store.append(("--namespace", namespace.name))  # or a step would scavenge the whole store
+    request = request._replace(prefixes=prefixes_of(namespaces))
+    store += [("--namespace", each.name) for each in namespaces]  # or a step would scavenge the whole store
     final = run_loop(_complete(target, named, request, store))
     copies = [copy._replace(next_step=for_store(copy.next_step, store)) for copy in final.copies]
     final = final._replace(copies=tuple(copies))
@@ -128,12 +136,12 @@ async def _complete(
         poll, progress = ReadReceipt(request.receipt_id), _Progress()
         try:
             for _ in range(ATTEMPTS):
-                current = await _read_patiently(client, request._replace(receipt_id=poll.receipt_id))
-                poll = ReadReceipt(current.receipt_id)
+                current = await read_patiently(client, request._replace(receipt_id=poll.receipt_id))
+                poll = ReadReceipt(current.receipt_id, prefixes=request.prefixes)
                 while any(copy.is_in_progress for copy in current.copies):
                     progress.show(current.copies)
                     await asyncio.sleep(POLL_S)
-                    current = await _read_patiently(client, poll)
+                    current = await read_patiently(client, poll)
                 if not any(copy.next_step == START for copy in current.copies if copy.kind in _OWN_FILES):
                     break
             return await named.added_to(current, client)
@@ -143,21 +151,6 @@ async def _complete(
                 raise
             note(f"allsource: what was erased stays erased, but has no receipt yet; run {again}")
             raise
-
-
-async def _read_patiently(client: Client, request: ReadReceipt) -> ErasureReceipt:
-    """A failover must not end the wait."""
-    deadline, is_reported = time.monotonic() + SILENCE_S, False
-    while True:
-        try:
-            return await read_receipt(client, request)
-        except (Unavailable, Overloaded) as error:
-            if time.monotonic() > deadline:
-                raise
-            if not is_reported:
-                note(f"waiting for the store: {error.message}")
-            is_reported = True
-            await asyncio.sleep(POLL_S)
 
 
 class _Progress:

@@ -5,7 +5,7 @@ the members' versions first, so a missing right on any stream stops the command 
 """
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial, wraps
@@ -23,6 +23,7 @@ from allsource.cli.by_namespace import (
 )
 from allsource.cli.deletion.outside import NamedCopies
 from allsource.cli.deletion.receipt import copy_options, give_receipt
+from allsource.cli.deletion.scope import ErasureReceiptScope
 from allsource.cli.events.find import PREVIEW_STREAMS, erase_by_label, erase_ended_timers
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
@@ -168,7 +169,7 @@ def erase(wait: bool, backups: tuple[str, ...], exports: tuple[Path, ...], **opt
     After an interruption, repeat it.
 
     --wait continues as `allsource receipt` does. The exit status is then 0 only if no listed copy has the
-    data.
+    data. If all selected streams are in namespaces, the receipt covers only those namespaces.
     """
     if not wait:
         if backups or exports:
@@ -177,11 +178,12 @@ def erase(wait: bool, backups: tuple[str, ...], exports: tuple[Path, ...], **opt
     if options["dry_run"]:
         raise click.UsageError("--dry-run erases nothing, so there is nothing to --wait for")
     named, document, status = NamedCopies(backups, exports), dict[str, Any](), 1
+    scope = ErasureReceiptScope(options["target"], options["namespace"])
     try:
-        if not (status := _erase(**options, show_json=document.update)):
+        if not (status := _erase(**options, show_json=document.update, on_selected=scope.include)):
             show_json = partial(document.__setitem__, "receipt") if options["as_json"] else None
             request = ReadReceipt(starts=True)
-            status = give_receipt(options["target"], named, request, show_json, options["namespace"])
+            status = give_receipt(options["target"], named, request, show_json, scope.namespaces)
     finally:  # also say what was erased if there is no receipt
         if document:
             echo_json(document)
@@ -212,8 +214,10 @@ def remove_streams(
     dry_run: bool = False,
     as_json: bool = False,
     show_json: Callable[[Any], None] = echo_json,
+    on_selected: Callable[[Collection[str]], None] = lambda names: None,
 ) -> int:
-    """Run one of the three commands, and return its exit status."""
+    """Run one of the three commands, and return its exit status. Before the question, `on_selected` gets
+    the streams, or without any what the selected names would begin with."""
     selection = StreamSelection(stream, prefix, tag, expected_version, namespace)
     _check(selection, removal)
     steps = run_loop(_plan(target, selection, removal))
@@ -232,6 +236,7 @@ def remove_streams(
         and (left_out := run_loop(_left_out(target, prefix, removal)))
     ):
         show_json = partial(_with_left_out, show_json, left_out)
+    on_selected([step.stream for step in steps] or [stream or prefix or f"{{{tag}}}"])
     if asks:
         confirm("This cannot be undone. Proceed?")
     try:

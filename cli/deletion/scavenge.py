@@ -11,6 +11,7 @@ from aiohttp import ClientTimeout
 
 from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.backup.waiting import Waiting, waiting_deletions
+from allsource.cli.by_namespace import namespaces_in
 from allsource.cli.control.status import ClusterStatus, lost_lines
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import duration
@@ -255,9 +256,10 @@ class _Node:
 async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node], Waiting]:
     """Returns the nodes, and the deletions that waited for a backup."""
     async with target.connect() as client:
-        status = ClusterStatus.read(await client.cluster())
+        view = await client.cluster()
+        status = ClusterStatus.read(view)
         waiting = await waiting_deletions(target, status)
-        if kept := waiting.describe():
+        if kept := waiting.describe(namespaces_in(view)):
             note(
                 f"warning: {kept}, so that a wrong deletion can be undone. {_REMOVES if starts else _WOULD}"
             )

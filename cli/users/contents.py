@@ -10,6 +10,7 @@ from allsource.cli.by_namespace import listed, live_streams, namespace_of
 from allsource.cli.deletion.outside import NamedCopies
 from allsource.cli.deletion.receipt import give_receipt
 from allsource.cli.deletion.remove import RemovalCommand, remove_streams
+from allsource.cli.deletion.scope import ErasureReceiptScope
 from allsource.cli.loop import run_loop
 from allsource.cli.options import confirm
 from allsource.cli.output import note
@@ -140,6 +141,7 @@ def erase_contents(place: UsersPlace, name: str, *, dry_run: bool, yes: bool) ->
     note(f"All events of the namespace {name} will be erased{deleted}")
     if dry_run:
         return
+    scope = ErasureReceiptScope(target, namespace)
     if not yes:
         confirm("This cannot be undone. Proceed?")
     stays = f"the namespace {name} is not removed, because"
@@ -149,5 +151,5 @@ def erase_contents(place: UsersPlace, name: str, *, dry_run: bool, yes: bool) ->
                 f"{stays} its streams have changed. Stop their writers, and repeat this"
             )
     run_loop(remove_groups_and_policies())
-    if give_receipt(target, NamedCopies((), ()), ReadReceipt(starts=True), None, namespace):
+    if give_receipt(target, NamedCopies((), ()), ReadReceipt(starts=True), None, scope.namespaces):
         raise click.ClickException(f"{stays} its receipt is incomplete. Take the steps, and repeat this")

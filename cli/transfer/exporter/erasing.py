@@ -4,7 +4,9 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
+from allsource.cli.by_namespace import namespaces_in, with_prefixes
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_format.blanking import (
     Erased,
@@ -22,6 +24,7 @@ from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.client import Client, InvalidRequest, NotFound
 from allsource.storage.model.deletion.label_erasures import RecordTimes
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.namespaces import Namespace
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 
@@ -41,8 +44,16 @@ async def erased_snapshots(client: Client, partitions: int) -> Erased:
     return {stream: state for stream, state in erased.items() if is_snapshot_stream(stream)}
 
 
-def options_of(filters: dict[str, object]) -> list[str]:
-    """The options of `export` for the filters in a header."""
+def prefixes_in(filters: dict[str, Any]) -> list[str]:
+    """The prefixes among the filters in a header."""
+    prefixes = filters.get("prefix") or []
+    return [prefixes] if isinstance(prefixes, str) else list(prefixes)
+
+
+def options_of(filters: dict[str, Any], namespaces: Iterable[Namespace]) -> list[str]:
+    """The options of `export` for the filters in a header, which has a namespace as its prefixes."""
+    if namespace := with_prefixes(namespaces, prefixes_in(filters)):
+        filters = {"namespace": namespace.name, **filters, "prefix": []}
     return [
         word
         for name, values in filters.items()
@@ -71,9 +82,10 @@ class ExportedErasures:
             raise InvalidRequest(f"{path} holds no export; correct it, or leave it out")
         self._header = header
 
-    def options(self) -> list[str]:
+    async def options(self, client: Client) -> list[str]:
         """The options that continue it."""
-        return options_of(self._header.events) + ["--format", "parquet"] * (self._end is None)
+        namespaces = namespaces_in(await client.cluster())
+        return options_of(self._header.events, namespaces) + ["--format", "parquet"] * (self._end is None)
 
     async def is_of(self, client: Client) -> bool:
         """Whether the client's store has written it."""
@@ -88,8 +100,7 @@ class ExportedErasures:
             with suppress(NotFound):
                 await client.read_tag(tag, limit=1)
             return
-        prefixes = filters.get("prefix") or ""
-        for prefix in [prefixes] if isinstance(prefixes, str) else prefixes:
+        for prefix in prefixes_in(filters) or [""]:
             await client.list_streams(prefix=prefix, partition=0, limit=1, complete=True)
 
     async def holds_deleted_labels(self, client: Client, until_us: int) -> bool:

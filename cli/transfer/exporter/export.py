@@ -19,7 +19,13 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import click
 import msgspec
 
-from allsource.cli.by_namespace import namespace_of, namespace_option, warn_of_left_out
+from allsource.cli.by_namespace import (
+    namespace_of,
+    namespace_option,
+    namespaces_in,
+    warn_of_left_out,
+    with_prefixes,
+)
 from allsource.cli.file_locks import lock, locked_directory
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX, TAG, NewPath, start_of
@@ -51,7 +57,7 @@ from allsource.cli.transfer.export_format.sections import (
     what_is_in,
 )
 from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
-from allsource.cli.transfer.exporter.erasing import erased_by, erased_snapshots, options_of
+from allsource.cli.transfer.exporter.erasing import erased_by, erased_snapshots, options_of, prefixes_in
 from allsource.cli.transfer.exporter.selection import EndPositions, subscribed, type_options
 from allsource.cli.transfer.progress import ProgressLine, reporting_outages
 from allsource.cli.transfer.records import (
@@ -77,6 +83,7 @@ from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import Selection, selection_of
 from allsource.storage.model.stream_names.groups import is_group_event
+from allsource.storage.model.stream_names.namespaces import Namespace, own_prefixes
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 if TYPE_CHECKING:  # it needs pyarrow
@@ -263,6 +270,8 @@ class Export:
         self._find_disk = find_disk
         self._disk = OutputDisk(Path())
         """It is found when the header is made."""
+        self._namespaces: list[Namespace] = []
+        """So are the cluster's namespaces."""
         self.progress = ProgressLine("exported")
         self.deleted = 0
         """An upper bound for the events that were deleted before the export reached them."""
@@ -416,15 +425,29 @@ class Export:
         if existing_header.cluster_id != header.cluster_id or len(foundings) > 1:
             raise InvalidRequest(f"{path} has events of another store; name another file")
         # A header's `events` are its filters. JSON has turned their tuples into lists.
-        if existing_header.events != msgspec.json.decode(msgspec.json.encode(self._filters)):
+        if existing_header.events == msgspec.json.decode(msgspec.json.encode(self._filters)):
+            return
+        before, now = prefixes_in(existing_header.events), prefixes_in(self._filters)
+        namespace, earlier = with_prefixes(self._namespaces, now), Namespace("", (*own_prefixes(before),))
+        has_changed = set(before) != set(now) and not set(before).isdisjoint(now)
+        if namespace and has_changed and with_prefixes([earlier], before):
             raise InvalidRequest(
-                f"{path} was exported with {_options(existing_header.events)}, but this command has"
-                f" {_options(self._filters)}: use the same options or another file"
+                f"the namespace {namespace.name} has changed: {path} was exported with the prefixes"
+                f" {', '.join(earlier.prefixes)}, and it now has {', '.join(namespace.prefixes)}. A"
+                " continued export would lack the older events of a new prefix. Export into a new file, and"
+                " delete this one, which may keep data that is erased later"
             )
+        raise InvalidRequest(
+            f"{path} was exported with {self._options(existing_header.events)}, but this command has"
+            f" {self._options(self._filters)}: use the same options or another file"
+        )
+
+    def _options(self, filters: dict[str, Any]) -> str:
+        return " ".join(options_of(filters, self._namespaces)) or "no options"
 
     async def _header(self, client: Client) -> Header:
         view = await client.cluster()
-        self._disk = self._find_disk(view)
+        self._disk, self._namespaces = self._find_disk(view), namespaces_in(view)
         whole = self._start == "beginning" and not (self._selection.types or self._selection.not_types)
         return Header(
             export=new_export_id(view["founding_id"]),
@@ -634,7 +657,3 @@ def _is_system_event(event: Event) -> bool:
         return False
     is_placeholder = stream == HIDDEN_STREAM and not any(event.id)  # its id is all zeros
     return is_placeholder or is_unlisted(stream) or is_group_event(stream, event.type)
-
-
-def _options(filters: dict[str, Any]) -> str:
-    return " ".join(options_of(filters)) or "no options"

@@ -11,7 +11,10 @@ import pytest
 from allsource import NewEvent, RetentionPolicy
 from allsource.cli.app import run
 from allsource.cli.by_namespace import missed_prefixes
+from allsource.cli.deletion import reading
 from allsource.node.admission.file import read_users
+from allsource.node.checkpoints import ScavengeControl
+from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.stream_names.groups import CREATED, stream_of_group
 from allsource.storage.model.stream_names.namespaces import Namespace
 from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
@@ -117,6 +120,18 @@ async def test_an_export_has_the_namespace_and_can_be_continued(operator, tmp_pa
     await operator.client.append("shop-2", NewEvent.json("T", SHOPS))
     await operator.run("export", file, "--namespace", "shop")
     assert exported(file) == {*OF_SHOP, "shop-2"}
+
+
+async def test_an_export_names_its_namespace_and_says_when_that_has_changed(operator, tmp_path):
+    export = "export", (file := tmp_path / "shop.jsonl"), "--namespace"
+    await operator.run(*export, "shop")
+    ended = await operator.run("erase", "shop-1", "--yes", "--wait", "--export", file, status=1)
+    assert f"export {file} --namespace shop --config" in ended.out
+    assert "exported with --namespace shop, but" in (await operator.run(*export, "crm", status=2)).err
+    await operator.run("namespaces", "set", "shop", "--add-prefix", "cart-")
+    while "cart-" not in str((await operator.client.cluster())["namespaces"]):  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+    assert "the namespace shop has changed" in (await operator.run(*export, "shop", status=2)).err
 
 
 async def test_a_team_needs_only_its_token_to_export_its_namespace(operator, tmp_path, capsys):
@@ -282,24 +297,98 @@ async def test_an_erasure_by_label_stays_within_the_namespace(operator):
     assert await operator.with_timers() == {"crm-1", ONLY_A_TIMER}
 
 
-@pytest.mark.parametrize(
-    "selection", [(), ("--label", *LABELS), ("--label", "unused")], ids=["all", "label", "none"]
-)
-async def test_an_erasure_with_its_receipt_keeps_the_undo_of_other_teams(operator, tmp_path, selection):
+async def delete_by_mistake(operator, tmp_path):
     for _ in range(2):  # the first backup in a destination does not count
         await operator.run("backup", tmp_path / "backups")
     await operator.client.append("crm-2", NewEvent.json("T", CRMS), labels=LABELS)
     await operator.client.delete("crm-2")
-    ended = await operator.run("erase", *selection, "--namespace", "shop", "--yes", "--wait", "--json")
+
+
+@pytest.mark.parametrize(
+    "selection",
+    [
+        "--namespace shop",
+        f"--namespace shop --label {LABELS[0]}",
+        "--namespace shop --label unused",
+        "shop-1",
+        "--tag shop-7",
+        "--label only:shop",
+    ],
+)
+async def test_an_erasure_with_its_receipt_keeps_the_undo_of_other_teams(operator, tmp_path, selection):
+    await operator.client.append("shop-2", NewEvent.json("T", SHOPS), labels=["only:shop"])
+    await delete_by_mistake(operator, tmp_path)
+    ended = await operator.run("erase", *selection.split(), "--yes", "--wait", "--json")
     receipt = json.loads(ended.out)["receipt"]
     assert (receipt["complete"], receipt["namespaces"]) == (True, ["shop"])
     for words in ((), (receipt["id"],)):
         again = await operator.run("receipt", *words, "--namespace", "shop", "--json")
         assert json.loads(again.out)["namespaces"] == ["shop"]
     await operator.run("backup", tmp_path / "backups")
-    await operator.run("extract", tmp_path / "backups", "--out", tmp_path / "undo", "--stream", "crm-2")
+    extract = "extract", tmp_path / "backups", "--out", tmp_path / "undo", "--stream", "crm-2"
+    await operator.run(*extract, *["--erased-label", "only:shop"] * ("only:shop" in selection))
     await operator.run("undelete", tmp_path / "undo")
     assert "crm-2" in await operator.with_data()
+
+
+async def receipt_of(operator, *words):
+    ended = await operator.run("erase", *words, "--yes", "--wait", "--json")
+    return json.loads(ended.out)["receipt"].get("namespaces", []), ended.err
+
+
+async def test_a_receipt_covers_the_namespaces_of_all_that_is_selected(operator):
+    await operator.client.append("crm-{shop-7}", NewEvent.json("T", CRMS))
+    assert (await receipt_of(operator, "--tag", "shop-7"))[0] == ["crm", "shop"]
+    for prefix in ("shop-1", "shop-none"):
+        assert (await receipt_of(operator, "--prefix", prefix))[0] == ["shop"]
+    await operator.client.append("shop-2", NewEvent.json("T", SHOPS), labels=["a"])
+    await operator.client.append("outside", [], labels=["a"], timers=timer(1))
+    assert (await receipt_of(operator, "--label", "a"))[0] == []
+
+
+async def test_the_command_for_later_keeps_the_namespaces_of_the_erasure(operator):
+    await operator.run("checkpoint", "before")
+    ended = await operator.run("erase", "--label", *LABELS, "--yes", "--wait", status=1)
+    again = re.findall("`allsource (.*?) --config .*? (--namespace .*)`", ended.out)[-1]
+    assert again[1] == "--namespace crm --namespace shop"
+    await operator.run("checkpoint", "remove", "before")
+    assert "in the namespaces crm, shop" in (await operator.run(*" ".join(again).split())).out
+
+
+@pytest.mark.parametrize("command", ["erase outside --yes --wait", "receipt", "scavenge --wait"])
+async def test_a_scavenge_of_the_whole_store_names_the_teams_that_lose_their_undo(
+    operator, tmp_path, command
+):
+    await operator.client.append("outside", NewEvent.json("T", 1))
+    await delete_by_mistake(operator, tmp_path)
+    assert "warning" not in (await operator.teams.attempt("shop", "receipt"))[1].err
+    assert re.search("warning: .* namespace crm", (await operator.run(*command.split())).err)
+
+
+async def test_a_user_with_a_part_of_a_namespace_still_gets_a_receipt(operator):
+    assert (await operator.teams.receipt("narrow", "erase", "shop-1", "--yes", "--wait"))["complete"]
+
+
+@pytest.mark.parametrize("old_node", ["asked", "another"])
+async def test_beside_the_last_release_a_namespaces_receipt_is_refused_before_the_erasure(
+    operator, monkeypatch, old_node
+):
+    async def without_release(*arguments, report=ScavengeControl.report):
+        return {name: value for name, value in (await report(*arguments)).items() if name != "release"}
+
+    async def without_prefixes(client, request, read=reading.read_receipt):
+        if request.prefixes:
+            raise UpgradeRequired("a node does not know the last 1 field", nodes=[])
+        return await read(client, request)
+
+    if old_node == "asked":
+        monkeypatch.setattr(reading, "read_receipt", without_prefixes)
+    else:
+        monkeypatch.setattr(ScavengeControl, "report", without_release)
+    ended = await operator.run("erase", "shop-1", "--namespace", "shop", "--yes", "--wait", status=1)
+    assert ("nothing was erased" in ended.err, "shop-1" in await operator.with_data()) == (True, True)
+    namespaces, said = await receipt_of(operator, "shop-1")
+    assert (namespaces, "cannot be limited" in said) == ([], True)
 
 
 async def test_a_user_of_two_namespaces_erases_a_label_in_one(opened):
