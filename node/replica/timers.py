@@ -51,6 +51,8 @@ PAUSE_US = 1_000_000
 SLICE_US = 1_000
 """Each kind of work, such as the firing of one namespace, begins no further page in a loop iteration after
 this time. Short pages thus share an iteration, and do not wait for one each."""
+TIMER_US = 16
+"""What a due timer takes from that time, for the firing that follows its page."""
 OVERDUE_STREAMS_MAX = 256
 """The most streams of a partition and a namespace whose overdue timers are counted."""
 _NO_CLOCK = (
@@ -312,28 +314,37 @@ class Timers:
     ) -> T | None:
         """Call `step` with the commit index, in its turn. None if the replica is gone."""
 
-        def read() -> T | None:
+        def read() -> list[T | None]:
+            """Empty if another partition has used up the slice meanwhile."""
+            if self._spent_us[kind] >= SLICE_US:
+                return []
             if self._hosted.get(partition) is not state.role[0]:
-                return None
+                return [None]
             began_us = self._steady_us()
             try:
-                return step(self._replica.commit_index(partition))
+                return [step(self._replica.commit_index(partition))]
             finally:
                 self._spent_us[kind] += self._steady_us() - began_us
                 if self._spent_us[kind] >= SLICE_US:
                     asyncio.get_running_loop().call_soon(self._spent_us.pop, kind, 0)
 
-        while self._spent_us[kind] >= SLICE_US:  # noqa: ASYNC110
-            await asyncio.sleep(0)
-        return await self._background.run(read)
+        while True:
+            while self._spent_us[kind] >= SLICE_US:  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            if found := await self._background.run(read):
+                return found[0]
 
     async def _pages(
         self, partition: int, state: _Partition, kind: object, queue: TimerQueue, now_us: int
     ) -> AsyncGenerator[QueuePage]:
         after = ""
-        while page := await self._read(
-            partition, state, kind, partial(queue.page, now_us=now_us, after=after)
-        ):
+
+        def step(bound: int) -> QueuePage:
+            page = queue.page(bound, now_us, after)
+            self._spent_us[kind] += TIMER_US * sum(due_count(timers, now_us) for timers, _ in page.due)
+            return page
+
+        while page := await self._read(partition, state, kind, step):
             yield page
             if not (after := page.next_after):
                 return
