@@ -136,7 +136,7 @@ class UsersWatcher:
         if difference or (self._is_unreported and not fault):
             self._audit.acted("", "", "reload users", "done", users=difference or "as before")
         self._merge_fault, self._is_unreported = fault, False
-        if users is not self._declared:
+        if difference:
             self._declared = users
             self._apply()
 

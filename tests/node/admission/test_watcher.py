@@ -150,6 +150,7 @@ async def test_the_watcher_survives_an_unexpected_error(watcher, file, monkeypat
     reported = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
     watcher.on_change.append(lambda before, after: 1 / 0)
+    write_users(file, {"name": "mail"})
     watcher.reload_now()
     await until(lambda: reported)
     watcher.on_change.clear()

@@ -75,12 +75,12 @@ async def test_a_corrupt_replica_stays_if_the_others_have_undetected_corruption(
         for node in ("n2", "n3"):
             storage = nodes.running[node].parts.storage
 
-            def entries(wanted, *bounds, intact=storage.entries):
+            def scan(wanted, *bounds, intact=storage.scan):
                 if wanted == partition:
                     raise Corrupt("a bad record")
                 return intact(wanted, *bounds)
 
-            storage.entries = entries
+            storage.scan = scan
         await find_damage(nodes, "n1", partition)
         await until(lambda: any(member(nodes, node).placement.damage.found for node in ("n2", "n3")))
         await until(member(nodes, "n1").placement.controller.eraser.reading.done)
