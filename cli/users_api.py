@@ -14,7 +14,7 @@ from allsource.storage.model.errors import NoOwner, OutcomeUnknown, WrongExpecte
 
 OTHERS_S = 1.0
 """How long to wait for the other nodes after the first one has returned its users."""
-TIMEOUT = aiohttp.ClientTimeout(total=25, connect=5)
+TIMEOUT = aiohttp.ClientTimeout(total=60, connect=5)
 
 
 class NoNode(click.ClickException):

@@ -20,7 +20,7 @@ users_option = click.option(
     "--users",
     "users_from",
     type=click.Choice(("backup", "file")),
-    help="Whose users to take, if the users file is an earlier one that lacks some of the backup's.",
+    help="Whose users to take, if it is unknown whether the users file is newer than the backup.",
 )
 
 
@@ -36,17 +36,20 @@ def users_metadata(
     is either outdated, or was put back to remove somebody."""
     if record is None or not settings.auth.users_file or users_from == "file":
         return {}
-    local = LocalUsers.restored(record)
-    result = record
+    files = []
     for path in dict.fromkeys(file_of(settings.auth.users_file, node.id) for node in nodes):
         with suppress(ConfigFault):  # the restore's report names it
-            file = UsersText(*read_users_file(path))
-            if users_from is None and (names := ", ".join(record.rolled_back_in(file))):
-                raise click.UsageError(
-                    f"{display_path(path)} is an earlier users file, which lacks tokens or grants of"
-                    f" {names}. If it is only outdated, pass --users backup. To begin with that file, pass"
-                    " --users file"
-                )
+            files.append(file := UsersText(*read_users_file(path)))
+            if names := ", ".join(record.doubtful_in(file)):
+                if users_from is None:
+                    raise click.UsageError(
+                        f"{display_path(path)} and the backup differ in the tokens or grants of {names}. If"
+                        " the file is outdated, pass --users backup. If it is current, pass --users file"
+                    )
+                record = record.outdating(file)
+    local, result = LocalUsers.restored(record), record
+    for file in files:
+        with suppress(ConfigFault):  # the node reports a file that cannot be merged
             result = local.knowing(result).taking(file, time.time_ns() // 1000)[0].record
     names = ", ".join(user.name for user in result.content.users) or "none"
     note(

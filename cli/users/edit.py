@@ -15,7 +15,7 @@ import yaml
 from allsource.config.values import written_size
 from allsource.config.yaml_loader import Loader
 from allsource.node.admission.grants import Grant
-from allsource.node.admission.users import REVOKED, User, revoked_in
+from allsource.node.admission.users import AS_OF, REVOKED, User, revoked_in
 from allsource.node.admission.writing import (
     grant_in_file,
     in_yaml,
@@ -112,7 +112,7 @@ class UsersDocument(NamedTuple):
         return self._replace(text=text, users=users)
 
     def _text_with(self, entry: dict[str, Any]) -> str:
-        has_entries = bool(self.users or self.namespaces)
+        has_entries = bool(self.users or self.namespaces or AS_OF.search(self.text))
         text = self.text if has_entries else _EMPTY_LIST.sub("", self.text)
         lines = text if text.endswith("\n") or not text else f"{text}\n"
         added = textwrap.indent(in_yaml([entry]), " " * _margin(self.text))
@@ -122,8 +122,12 @@ class UsersDocument(NamedTuple):
 
     def _number_of(self, one: User | Namespace) -> int:
         """Its index in the file's list, where users and namespaces can alternate."""
-        has_name = [_value_of(entry, "name") is not None for entry in _entries(self.text)]
-        alike = [number for number, is_user in enumerate(has_name) if is_user == isinstance(one, User)]
+        names = [_value_of(entry, "name") for entry in _entries(self.text)]
+        alike = [
+            number
+            for number, name in enumerate(names)
+            if (name is not None) == isinstance(one, User) and not (name and AS_OF.fullmatch(name.value))
+        ]
         return alike[self.users.index(one) if isinstance(one, User) else self.namespaces.index(one)]
 
 

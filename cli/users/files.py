@@ -18,12 +18,12 @@ import yaml
 from allsource.cli.file_locks import awaited_directory
 from allsource.cli.output import display_path, note
 from allsource.cli.users.edit import UsersDocument
-from allsource.config.document import ConfigFault, Fault
+from allsource.config.document import ConfigFault, Fault, read_text
 from allsource.config.load import load_unfinished
 from allsource.config.schema import Settings
 from allsource.config.server import NAME, is_server_file, load_server_settings
 from allsource.config.values import file_of
-from allsource.node.admission.file import read_users_file, users_in
+from allsource.node.admission.file import ENCODED_MAX, read_users_file, users_in
 from allsource.node.admission.users import User
 from allsource.node.users.facts import UsersText
 from allsource.node.users.record import UsersRecord
@@ -94,7 +94,7 @@ class UsersFiles(NamedTuple):
                 files = self._valid()
                 texts = {path: record.text for path in self.paths if not path.exists()}
                 for path, file in files.items():
-                    if not record.has_considered(file):
+                    if not (record.has_considered(file) or file.facts == before.facts):
                         note(f"warning: {display_path(path)} has edits that no node has read yet")
                         with suppress(click.ClickException):
                             texts[path] = edited(document_of(file), make, "").text
@@ -116,7 +116,8 @@ class UsersFiles(NamedTuple):
         files = {}
         for path in self.paths:
             with suppress(ConfigFault):
-                files[path] = UsersText(*read_users_file(path))
+                if (text := read_text(path, [], ENCODED_MAX)) is not None:
+                    files[path] = UsersText(text)
         return files
 
     def _locked(self) -> AbstractContextManager[None]:
@@ -174,11 +175,9 @@ def document_of(file: UsersText) -> UsersDocument:
 
 def edited(before: UsersDocument, make: Change, where: str) -> UsersDocument:
     """The result of `make`. Raises `UnknownStyle` unless its text parses to what was intended."""
-    with suppress(yaml.YAMLError):  # one edit has removed an anchor that the next one meets
+    with suppress(yaml.YAMLError, ConfigFault):  # as when an edit removes an anchor
         after = make(before)
-        faults: list[Fault] = []
-        users = users_in(after.text, faults)
-        if not faults and (tuple(users), tuple(users.namespaces)) == (after.users, after.namespaces):
+        if document_of(UsersText(after.text)) == after:
             return after
     raise UnknownStyle(
         f"{where} uses a YAML style that this command cannot edit. Start each entry with a dash"

@@ -44,7 +44,7 @@ from allsource.config.document import (
 from allsource.config.text_file import has_typographic_quotes, trimmed
 from allsource.config.values import Boolean, Name, ValueKind
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Role
-from allsource.node.admission.users import LIMIT_KINDS, QUOTA, User, UserLimits, Users, revoked_in
+from allsource.node.admission.users import AS_OF, LIMIT_KINDS, QUOTA, User, UserLimits, Users, revoked_in
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import SYSTEM_PREFIX, check_beginning
 from allsource.storage.model.stream_names.namespaces import (
@@ -126,6 +126,7 @@ def _users_in(text: str, faults: list[Fault]) -> Users:
         if isinstance(item, Keys) and "namespace" in item.values and "name" not in item.values:
             reader.namespace(entries.pop(key), key)
     users = [reader.user(item, key) for key, item in entries.items()]
+    users = [user for user in users if not (AS_OF.fullmatch(user.name) and user == User(user.name))]
     return Users(users, Namespaces(reader.namespaces.values()))
 
 

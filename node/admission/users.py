@@ -214,6 +214,9 @@ class Users:
         return now is before or now.rights.include(before.rights)
 
 
+AS_OF = re.compile(r"as-of-(\d{8}T\d{6}\.\d{6}Z)")
+"""The name of the entry that gives the revision of the cluster's users that a file was written from. It is
+data, so that a YAML tool keeps it, and 0.13 takes it for a user who can do nothing."""
 REVOKED = "# Revoked: the certificates of {}. Keep this line."
 """Takes the place of a removed user with certificates, so that no later one of that name accepts
 them. Users files have this text, so it must not change."""

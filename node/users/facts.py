@@ -9,20 +9,20 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import cached_property
+from datetime import datetime
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from allsource.config.document import ConfigFault, Fault
 from allsource.node.admission.file import users_in
 from allsource.node.admission.grants import NAMES_OF
-from allsource.node.admission.users import REVOKED, Users, revoked_in
+from allsource.node.admission.users import AS_OF, REVOKED, Users, revoked_in
 from allsource.node.admission.writing import in_yaml, namespace_in_file, user_in_file
-from allsource.storage.model.times import as_microseconds, read_time, rfc3339
+from allsource.storage.model.times import as_datetime, as_microseconds
 
-REVISION = "# The cluster's users as of {}. Keep this line."
-"""Says which revision a file was written from. Users files have this text, so it must not change."""
-_REVISION = re.compile(r"(\S+)".join(map(re.escape, REVISION.split("{}"))) + r"[ \t]*\r?\n?")
+_AS_OF_ENTRY = "- name: {}  # the revision of the cluster's users; keep this entry"
+_NO_REVISION = "as-of-19700101T000000.000000Z"
 
 
 class Fact(NamedTuple):
@@ -60,18 +60,15 @@ class UsersText:
 
     def __init__(self, text: str, users: Users | None = None) -> None:
         """Parses the text, unless its `users` are given. Raises `ConfigFault`."""
-        faults: list[Fault] = []
         self.text = text
-        self.users = users_in(text, faults) if users is None else users
-        if faults:
-            raise ConfigFault(Path("the cluster's users"), faults)
+        self.users = _users_in(AS_OF.sub(_NO_REVISION, text)) if users is None else users
 
     @cached_property
     def revision(self) -> int:
         """The revision that the file was written from, whatever was edited since; 0 if it names none."""
         with suppress(ValueError):
-            if line := _REVISION.search(self.text):
-                return max(0, as_microseconds(read_time(line[1])))
+            if entry := AS_OF.search(self.text):
+                return max(0, as_microseconds(datetime.fromisoformat(entry[1])))
         return 0
 
     @cached_property
@@ -92,8 +89,17 @@ class UsersText:
         return _digest(self.text.split())
 
     def at(self, revision: int) -> str:
-        """The text with this revision in its first line."""
-        return f"{REVISION.format(rfc3339(revision))}\n{_REVISION.sub('', self.text)}"
+        """The text with this revision. A file whose style allows no further entry is formatted anew."""
+        name = f"as-of-{as_datetime(revision):%Y%m%dT%H%M%S.%fZ}"
+        if AS_OF.search(self.text):
+            return AS_OF.sub(name, self.text)
+        entry = f"{_AS_OF_ENTRY.format(name)}\n"
+        if first := re.search(r"^( *)-\s", self.text, re.MULTILINE):
+            text = f"{self.text[: first.start()]}{first[1]}{entry}{self.text[first.start() :]}"
+            with suppress(ConfigFault):
+                if UsersText(text).facts == self.facts:
+                    return text
+        return entry + UsersText.of(self.facts).text.removesuffix("[]\n")
 
     @classmethod
     def of(cls, facts: Facts) -> UsersText:
@@ -119,6 +125,16 @@ class UsersText:
         for entry in listed:
             entry |= {"grants": _grants(entry["grants"])} if "grants" in entry else {}
         return cls("\n".join([*lines, in_yaml(listed), ""]))
+
+
+@lru_cache(maxsize=3)
+def _users_in(text: str) -> Users:
+    """One change meets the same text several times, and a large file takes seconds."""
+    faults: list[Fault] = []
+    users = users_in(text, faults)
+    if faults:
+        raise ConfigFault(Path("the cluster's users"), faults)
+    return users
 
 
 def _facts_in(entry: dict[str, Any]) -> Iterator[tuple[Fact, str]]:

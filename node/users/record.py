@@ -50,27 +50,35 @@ class UsersRecord(msgspec.Struct, frozen=True, dict=True):
         return [revision for revision, fingerprint in self.history if fingerprint == file.text_fingerprint]
 
     def has_considered(self, file: UsersText) -> bool:
-        """Whether replacing the file would lose no edit of a fact."""
-        is_known = any(fingerprint == file.fingerprint for _, fingerprint in self.history)
-        return is_known or not (file.facts or file.revision)
+        """Whether replacing the file would lose no edit."""
+        return bool(self.revisions_of(file)) or file.facts == self.content.facts or not file.text.strip()
 
     def is_outdated(self, file: UsersText) -> bool:
         """Whether the cluster has had this very text, and has moved on."""
         revisions = self.revisions_of(file)
         return bool(revisions) and self.revision not in revisions
 
-    def rolled_back_in(self, file: UsersText) -> tuple[str, ...]:
-        """If the file is outdated, who would lose access that a later file has given."""
-        lost = (
-            self.content.facts.keys() - file.facts.keys() if file.facts and self.is_outdated(file) else ()
-        )
-        return _owners(fact for fact in lost if fact.gives_access and not self.last_change(fact)[1])
+    def doubtful_in(self, file: UsersText) -> tuple[str, ...]:
+        """After a restore, the users for which it matters whether the file is older or newer than this."""
+        ours, theirs = self.content.facts.keys(), file.facts.keys()
+        if not theirs or file.revision >= self.revision:
+            return ()
+        if self.is_outdated(file):  # it may have been put back to remove them
+            doubtful = [fact for fact in ours - theirs if fact.gives_access]
+        else:
+            doubtful = [fact for fact in theirs - ours if fact.is_credential]
+        return _owners(fact for fact in doubtful if not self.last_change(fact)[1])
+
+    def outdating(self, file: UsersText) -> UsersRecord:
+        """The same revision, for which this file is outdated."""
+        return msgspec.structs.replace(self, history=[(1, file.text_fingerprint), *self.history])
 
     def supersedes(self, file: UsersText) -> bool:
-        """Whether the file is outdated, and has no edit that the cluster lacks."""
+        """Whether a node should replace its file, which has no pending change."""
         last_command = max((at for at, by_command in self.changed.values() if by_command), default=0)
         is_current = file.fingerprint == self.content.fingerprint and file.revision >= last_command
-        return not is_current and self.has_considered(file)
+        is_known = not file.facts or any(fingerprint == file.fingerprint for _, fingerprint in self.history)
+        return is_known and not is_current
 
     def followed_by(self, content: UsersText, now_us: int, file: UsersText | None = None) -> UsersRecord:
         """The next revision. It results from a node's `file`, or else from a command."""
@@ -140,7 +148,7 @@ class Merged(NamedTuple):
 
 
 def merge(record: UsersRecord, base: Base, replaced: Base, file: UsersText) -> Merged:
-    """Apply a node's new file (rule 60). It has `replaced` one file, and was probably made from `base`.
+    """Apply a node's new file (rule 60). It has `replaced` one file, and is compared with `base`.
     Raises `ConfigFault` if the result is invalid."""
     if file.revision > record.revision:  # a restore or a forced recovery has lost that revision
         return Merged(file, record.revision)
@@ -148,10 +156,12 @@ def merge(record: UsersRecord, base: Base, replaced: Base, file: UsersText) -> M
     differing = [fact for fact in dict.fromkeys((*ours, *theirs)) if ours.get(fact) != theirs.get(fact)]
     if base.is_restored and (record.is_outdated(file) or not theirs):
         return Merged(None, record.revision)
+    if not theirs and not record.is_outdated(file):  # `[]` means nobody
+        return Merged(file if ours else None, record.revision)
     if record.is_outdated(file):
         revisions = record.revisions_of(file)
         since_base = [each for each in revisions if each > base.position]
-        if since_base or file.revision < base.content.revision:
+        if since_base or file.revision < replaced.content.revision:
             return Merged(None, min(since_base, default=revisions[-1]), _owners(differing))
 
     # A name that a command has removed can be used again, with a token that the cluster has never had.
@@ -161,19 +171,16 @@ def merge(record: UsersRecord, base: Base, replaced: Base, file: UsersText) -> M
         if fact.field == "tokens" and Fact("name", fact.owner) not in ours
         if not record.last_change(fact)[0] and fact not in base.content.facts
     }
-    # A YAML tool drops the revision with the comments, so only these show that a file precedes a command.
-    has_revoked = any(record.last_change(fact)[1] for fact in theirs.keys() - ours.keys())
-    is_dated = base.is_restored or file.revision > 0 or has_revoked
+    # Between two files of one revision, every difference is an edit.
+    is_edit = file.revision == base.content.revision
     merged, ignored = dict(ours), []
     for fact in differing:
         changed_at, by_command = record.last_change(fact)
-        is_loss, is_gain = (fact.gives_access and fact not in side for side in (theirs, ours))
-        before = (replaced if is_loss else base).content
         if 0 < changed_at <= file.revision or (fact.owner in new_users and not fact.is_credential):
             pass  # the file knows of the fact's last change
-        elif theirs.get(fact) == before.facts.get(fact):
+        elif theirs.get(fact) == base.content.facts.get(fact):
             continue
-        elif by_command and (is_gain or (changed_at <= before.revision and (is_dated or not is_loss))):
+        elif by_command and not (is_edit and (fact in ours or not fact.gives_access)):
             ignored.append(fact)
             continue
         if fact in theirs:

@@ -20,7 +20,6 @@ from allsource.node.admission.file import UsersFile
 from allsource.node.users import service
 from allsource.node.users.confirmation import OWN_FILE
 from allsource.node.users.facts import UsersText
-from allsource.node.users.record import UsersRecord
 from allsource.node.users.service import ClusterUsers
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import (
@@ -56,9 +55,9 @@ def with_user(text, name):
 
 
 def without_user(text, name):
-    comments = [line for line in text.splitlines(keepends=True) if line.startswith("#")]
-    kept = [entry for entry in yaml.safe_load(text) if entry["name"] != name]
-    return "".join(comments) + yaml.safe_dump(kept, sort_keys=False)
+    return yaml.safe_dump(
+        [entry for entry in yaml.safe_load(text) if entry["name"] != name], sort_keys=False
+    )
 
 
 def names_in(users):
@@ -74,14 +73,11 @@ class Machine:
         self.meta, self.users, self.replicated = {}, None, 0
         self.on_file = lambda: None
         self.is_old_release = False
-        self.had = set()
-        """The users that its file has ever had."""
         self.write(text)
         self.old_files = [text]
 
     def write(self, text):
         self.file = UsersFile(text, UsersText(text).users)
-        self.had |= names_in(self.file.users)
         self.on_file()
 
     def start(self):
@@ -251,9 +247,6 @@ class World:
             self.cut_off = set(random.sample(self.machines, random.randint(1, len(self.machines) // 2)))
         elif kind == "heal":
             self.cut_off = set()
-        file = UsersText(machine.file.text)
-        if not (file.revision or UsersRecord.decode(self.log[-1]).revisions_of(file)):
-            self.kept -= machine.had - names_in(file.users)  # such a file removes them
         machine.old_files.append(machine.file.text)
         await self.run_for(random.choice((BEAT_S, 1, 7)))
 

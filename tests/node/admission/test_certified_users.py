@@ -170,7 +170,7 @@ async def test_the_certificate_of_a_removed_user_stays_revoked(tmp_path: Path) -
         assert await allsource("users", "add", "ada", "--certificate") == 2
         by_hand: list[Fault] = []
         users_in(path.read_text() + "- {name: ada, certificate: true}\n", by_hand)
-        assert [fault.key for fault in by_hand] == ["users[0].name"]
+        assert [fault.key.rpartition(".")[2] for fault in by_hand] == ["name"]
         renamed = await certify("ada-2")
         parts.users.reload_now()
         await until(lambda: parts.users.now.digest == read_users(path).digest)

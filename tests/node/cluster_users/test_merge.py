@@ -136,16 +136,63 @@ def test_a_deployment_can_remove_a_user_that_it_took_over_from_a_command():
     assert cluster.copy(file(A)) == ["a"]
 
 
+def through_a_tool(content, without):
+    return file(*[entry for entry in yaml.safe_load(content.text) if entry["name"] != without])
+
+
 @pytest.mark.parametrize("written_by", ["command", "node"])
-@pytest.mark.parametrize("kept", [[A], []])
-def test_a_tool_that_drops_comments_can_remove_a_user_that_a_command_added(written_by, kept):
-    cluster = Cluster(UsersText(f"# The first file\n{file(A).text}"))
+def test_a_tool_that_drops_comments_can_remove_a_user_that_a_command_added(written_by):
+    cluster = Cluster(file(A))
     current = cluster.command(A, B)
     if written_by == "command":
         cluster.copy(current)
     else:
         cluster.nodes[0] = cluster.nodes[0].having_written(cluster.record)
-    assert cluster.copy(file(*kept), to=[0]) == names(file(*kept))
+    assert not cluster.record.has_considered(through_a_tool(current, "b"))
+    assert cluster.copy(through_a_tool(current, "b"), to=[0]) == ["a"]
+    cluster.command(A, C)
+    assert cluster.copy(file(), to=[0]) == []
+
+
+def test_a_removal_by_a_tool_after_the_backup_outlasts_a_restore():
+    cluster = Cluster(file(A))
+    current = cluster.command(A, B)
+    cluster.restore()
+    assert cluster.copy(through_a_tool(current, "b")) == ["a"]
+
+
+def test_an_old_file_over_one_that_the_node_wrote_changes_nothing():
+    cluster = Cluster(file(A, B))
+    cluster.copy(file(A))
+    cluster.command(A, C)
+    cluster.nodes[2] = cluster.nodes[2].having_written(cluster.record)
+    assert cluster.copy(file(A, B), to=[2]) == ["a", "c"]
+
+
+def test_a_new_comment_undoes_no_command():
+    cluster = Cluster(file(A))
+    dated = cluster.command(user("a", limits={"connections": 50}))
+    wanted = cluster.command(user("a", limits={"connections": 1}), B).facts
+    for node, earlier in enumerate((file(A), dated)):
+        cluster.nodes[node] = cluster.nodes[node].having_written(cluster.record)
+        cluster.copy(UsersText(f"# reviewed\n{earlier.text}"), to=[node])
+        assert cluster.record.content.facts == wanted
+
+
+def test_a_restore_doubts_a_file_that_has_a_token_which_the_backup_lacks():
+    cluster = Cluster(file(A, C))
+    assert cluster.record.doubtful_in(file(A, B)) == ("b",)
+    cluster.record = cluster.record.outdating(file(A, B))
+    cluster.restore()
+    assert cluster.copy(file(A, B)) == ["a", "c"]
+
+
+@pytest.mark.parametrize(
+    "text", ["", "[]", "[{name: a}]", "---\n  - name: a\n", "# first\r\n- name: a\r\n"]
+)
+def test_a_file_of_any_style_can_name_its_revision(text):
+    dated = UsersText(UsersText(text).at(1_800_000_000_000_001))
+    assert (dated.revision, dated.facts) == (1_800_000_000_000_001, UsersText(text).facts)
 
 
 def test_a_deployment_that_puts_its_file_back_changes_nothing():
@@ -160,7 +207,7 @@ def test_a_restore_with_an_earlier_file_keeps_the_users_and_names_them():
     cluster.copy(file(A, B), to=[0])
     cluster.command(A, B, C)
     cluster.restore()
-    assert cluster.record.rolled_back_in(file(A)) == ("b",)
+    assert cluster.record.doubtful_in(file(A)) == ("b",)
     assert cluster.copy(file(A)) == ["a", "b", "c"]
 
 
@@ -222,7 +269,7 @@ def test_a_restore_keeps_a_later_removal_that_one_file_has(removed_by):
     cluster = Cluster(file(A))
     cluster.copy(file(A, B))
     backup = cluster.record
-    newest = cluster.command(A) if removed_by == "command" else file(A, C)
+    newest = cluster.command(A) if removed_by == "command" else UsersText(f"# later\n{file(A).text}")
     cluster.record = backup
     cluster.restore()
     cluster.copy(newest, to=[0])
