@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from allsource.cli.output import to_type
 from allsource.config.document import ConfigFault, Fault
 from allsource.config.server import NAME, ServerSettings
 from allsource.config.values import file_of
@@ -13,9 +14,10 @@ def quota_refusal(namespaces: Iterable[Namespace]) -> str:
     """Why a server cannot take these namespaces' appends; empty if it can."""
     for name, _, quota in namespaces:
         if quota is not None:
+            command = to_type("namespaces", "set", "FILE", name, "--bytes", "none")
             return (
                 f"the namespace {name} has a quota, which only nodes can enforce; remove it with"
-                f" `allsource namespaces set FILE {name} --bytes none`"
+                f" `{command}`"
             )
     return ""
 

@@ -63,7 +63,7 @@ class UsersApi:
         errors = {address: each for address, each in found.items() if isinstance(each, AdminError)}
         if (stored := stored_in(found)) is None:
             if any(each.status == HTTPStatus.NOT_FOUND for each in errors.values()):
-                raise FilesDecide("the nodes run an older release, or have no `auth.users_file` yet")
+                raise FilesDecide("the nodes run the previous release, or have no `auth.users_file` yet")
             tried = ", ".join(f"{address} ({each.reason})" for address, each in errors.items())
             if all(each.code in (UNREACHABLE, NO_ANSWER, NoOwner.code) for each in errors.values()):
                 raise NoNode(f"no node of the cluster responds; tried {tried}")

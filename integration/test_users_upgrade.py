@@ -54,12 +54,12 @@ async def test_a_removal_holds_through_an_upgrade_and_a_rollback(clusters: Clust
             *words, "--config", config, "--node", cluster.addresses[0], "--timeout", 60
         )
         assert status == 0, said
-    assert "older release" in await remove("a")
+    assert "previous release" in await remove("a")
     await restart("n1", upgrade)
-    assert "older release" not in await remove("b")
+    assert "previous release" not in await remove("b")
     await restart(
         "n1", release.put_into
     )  # it reads a log with the users, and the file that this release wrote
     await is_removed("b")
-    assert "older release" in await remove("c")
+    assert "previous release" in await remove("c")
     assert not read_users(config.with_name("users-n1.yaml"))

@@ -2,7 +2,7 @@
 
 The store's files are judged by the number of all deletion records, which such an id must not show. And the
 scope must stay the same whoever checks the receipt. So marks of partition 0 hold both: two for each id, and
-a few for each scope, with its encoding. A new system stream would be an application's to older releases.
+a few for each scope, with its encoding. A new system stream would be an application's to 0.13.
 """
 
 import asyncio

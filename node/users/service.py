@@ -160,7 +160,7 @@ class ClusterUsers:
     def _why_files_decide(self) -> str:
         now_us = self._steady_us()
         if nodes := ", ".join(self._confirmation.following_files(now_us)):
-            return f"these nodes run an older release, or have no `auth.users_file`: {nodes}"
+            return f"these nodes run the previous release, or have no `auth.users_file`: {nodes}"
         if not self._local.record.revision and self._confirmation.disagreeing(now_us):
             return "the nodes have different users files, and the cluster has stored none yet"
         return ""

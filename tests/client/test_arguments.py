@@ -66,6 +66,7 @@ NO_NAME = ["", " a", "a\n", "a" * 129, "\ud800", *NO_TEXT]
 NO_STREAM = NO_NAME
 NO_LABELS = [[], None, "a", 5, list(map(str, range(33))), *([name] for name in NO_NAME)]
 NO_PREFIX = [[], ["a", 5], *(value for value in NO_BEGINNING if value != ["x"])]
+NO_SCOPE = ["", [""], *(value for value in NO_PREFIX if value is not None)]
 SOON = timedelta(0)
 NO_TIMERS = [
     "t",
@@ -165,6 +166,7 @@ WRONG = {
     "find consistency": Wrong(lambda c, v: c.find(["a"], consistency=v), "consistency", ["x", None]),
     "find page": Wrong(lambda c, v: c.find(["a"], page=v), "page", NO_NUMBER),
     "erase_by_label labels": Wrong(lambda c, v: c.erase_by_label(v), "label", NO_LABELS),
+    "erase_by_label prefix": Wrong(lambda c, v: c.erase_by_label(["a"], prefix=v), "prefix", NO_SCOPE),
     "erase_by_label dry_run": Wrong(
         lambda c, v: c.erase_by_label(["a"], dry_run=v), "dry_run", [None, "no", 1]
     ),
@@ -426,6 +428,7 @@ WRONG = {
     "group name": Wrong(lambda c, v: c.group(v), "group", ["a/b", "", None]),
     "erasure_receipt receipt_id": Wrong(lambda c, v: c.erasure_receipt(v), "receipt", ["", "monday", 5]),
     "erasure_receipt scavenge": Wrong(lambda c, v: c.erasure_receipt(scavenge=v), "scavenge", [None, 1]),
+    "erasure_receipt prefix": Wrong(lambda c, v: c.erasure_receipt(prefix=v), "prefix", NO_SCOPE),
     "erasure_receipt timeout": Wrong(lambda c, v: c.erasure_receipt(timeout_s=v), "timeout_s", NO_TIMEOUT),
     "cluster timeout": Wrong(lambda c, v: c.cluster(timeout_s=v), "timeout_s", NO_TIMEOUT),
 }

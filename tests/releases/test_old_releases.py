@@ -23,12 +23,16 @@ DECODERS = {
 }
 """The files that may name an old release, each with the stored data that it reads. It may only shrink."""
 COMPARING = {
+    "cli/transfer/importer/following_groups.py": "keeps the denial if the previous release hides groups",
     "cluster/protocol/codec.py": "rejects a request of a later release",
     "config/version.py": "says which releases are refused",
     "sdk/client/calls.py": "repeats the same request, whose earlier attempt may have been stored",
     "sdk/typed/commands.py": "lets a command without effect succeed on a node of the previous release",
 }
 """The files with one line that `branches_in` finds, each with what that line does."""
+COMPARING_TWICE = {
+    "cli/deletion/scope.py": "finds that the previous release cannot limit a receipt, and covers the store",
+}
 
 _OLD = rf"0\.({'|'.join(map(str, range(1, PREVIOUS_RELEASE[1])))})(\.\d+)?(?!\.?\d)"
 _NOT_A_QUANTITY = r"(?!( (to|and|or) [\d.]+)?\s*(%|([mun]?s|seconds?|[KMG]i?B|cores?|times)\b))"
@@ -82,7 +86,7 @@ def test_only_converters_and_decoders_name_an_old_release():
 
 def test_no_code_has_a_fallback_for_an_old_node():
     found = [name for name, text in sources() if name.endswith(".py") for _ in branches_in(text)]
-    assert sorted(found) == sorted(COMPARING)
+    assert sorted(found) == sorted([*COMPARING, *COMPARING_TWICE, *COMPARING_TWICE])
 
 
 @pytest.mark.parametrize(

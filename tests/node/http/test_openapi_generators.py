@@ -69,7 +69,13 @@ def test_an_optional_list_may_be_empty_because_clients_send_it_so() -> None:
         if field.get("minItems") and name not in one.get("required", ())
     ] == [
         f"/components/schemas/{name}"
-        for name in ("Erase/versions", "JoinGroup/prefixes", "JoinGroup/types")
+        for name in (
+            "Erase/versions",
+            "EraseByLabel/prefixes",
+            "CompleteErasures/prefixes",
+            "JoinGroup/prefixes",
+            "JoinGroup/types",
+        )
     ]
 
 

@@ -10,7 +10,7 @@ import pytest
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.node.observe import metrics as names
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.observe.prometheus import METRICS, Gauge, Latency, Sample, render
+from allsource.node.observe.prometheus import METRICS, NAMESPACE_LABEL, Gauge, Latency, Sample, render
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.open import open_storage
@@ -188,7 +188,8 @@ async def test_a_node_samples_every_gauge_with_the_labels_of_the_table(has_joine
     for name, _, *labels in samples:
         metric = METRICS[name]
         assert not isinstance(metric, Latency)
-        assert len(labels) == len(metric.labels), name
+        # This cluster has no namespaces, and so no such label.
+        assert len(labels) == len(set(metric.labels) - {NAMESPACE_LABEL}), name
     gauges = {name for name, metric in METRICS.items() if isinstance(metric, Gauge) and not metric.labels}
     of_a_disk = {
         "disk_total_bytes",
