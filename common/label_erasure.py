@@ -6,7 +6,7 @@ from array import array
 from collections import Counter
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from allsource.common.subscriptions.searches import PAGE_EVENTS, Fetch, next_events
@@ -58,17 +58,15 @@ type SetWith = Callable[[str, tuple[str, ...]], Awaitable[list[PendingTimer]]]
 class LabelErasure:
     """What `erase_by_label` has erased, or would erase in a dry run.
 
-    `streams` has the number of events for each stream, and `timers` that of the cancelled timers, which
-    belong to `timer_streams`. In a dry run, `is_restricted` means that the user lacks the role `read`, so
-    the erasure would raise `ErasureIncomplete`. `namespaces` are those that it covers, or empty for the
-    whole store.
+    `streams` has the number of events for each stream, and `timers` that of the cancelled timers. In a dry
+    run, `is_restricted` means that the user lacks the role `read`, so the erasure would raise
+    `ErasureIncomplete`. `namespaces` are those that it covers, or empty for the whole store.
     """
 
     streams: dict[str, int]
     is_restricted: bool = False
     timers: int = 0
     namespaces: tuple[str, ...] = ()
-    timer_streams: tuple[str, ...] = field(default=(), compare=False, repr=False)
 
     @property
     def events(self) -> int:
@@ -166,7 +164,7 @@ async def erase_by_label(
 
     await for_each({*planned, *pending}, check_grant)
     if dry_run:
-        return LabelErasure(planned, is_restricted, pending.total(), namespaces, tuple(pending))
+        return LabelErasure(planned, is_restricted, pending.total(), namespaces)
     erased: Counter[str] = Counter()
     refusals: list[AllsourceError] = []
     removals = _Removals(remove)
@@ -196,7 +194,7 @@ async def erase_by_label(
             raise
         raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
     await record_erasure(append, prefixes)
-    done = LabelErasure(dict(sorted(erased.items())), False, pending.total(), namespaces, tuple(pending))
+    done = LabelErasure(dict(sorted(erased.items())), False, pending.total(), namespaces)
     may_delete = await erase_ended_timers(remove, partition_count)
     check_complete(done, may_read_all=not is_restricted, may_delete=may_delete)
     return done

@@ -346,7 +346,10 @@ class ErasureReceipts:
 def _asked_scope(user: User, prefixes: tuple[str, ...], users: Users) -> ErasureScope | None:
     """That of these prefixes, or else the user's. None for the whole store."""
     if not prefixes:
-        return user.erasure_scope
+        streams = user.rights.delete_streams
+        if user.erasure_scope or user.is_superuser or streams.covers_all() or not users.namespaces:
+            return user.erasure_scope
+        return ErasureScope((), tuple(sorted(streams.whole)), streams.beginnings)  # it spares the teams
     prefixes = limiting_prefixes(prefixes)
     if not user.is_superuser:
         for prefix in filterfalse(user.rights.delete_streams.covers_all, prefixes):

@@ -182,7 +182,7 @@ def erase(wait: bool, backups: tuple[str, ...], exports: tuple[Path, ...], **opt
     try:
         if not (status := _erase(**options, show_json=document.update, on_selected=scope.include)):
             show_json = partial(document.__setitem__, "receipt") if options["as_json"] else None
-            request = ReadReceipt(starts=True)
+            request = ReadReceipt(starts=scope.may_scavenge)
             status = give_receipt(options["target"], named, request, show_json, scope.namespaces)
     finally:  # also say what was erased if there is no receipt
         if document:

@@ -23,6 +23,8 @@ class ErasureReceiptScope:
     def __init__(self, target: Target, given: Namespace | None) -> None:
         self._target, self._is_fixed = target, bool(given or target.database)
         self.namespaces: Sequence[Namespace] = [given] if given else []
+        self.may_scavenge = True
+        """False if that would end a team's wait for a backup, which only `allsource receipt` does."""
         self._declared: Namespaces | None = None
         self._owners: set[Namespace | None] | None = None
         if given:
@@ -56,7 +58,13 @@ class ErasureReceiptScope:
                     self.namespaces = within
                     note(f"the receipt covers only {text}")
                     return
-            if await warn_of_whole_store(self._target, client, "", will_erase=True) and why:
+            if kept := await waiting_for_whole_store(self._target, client, "", will_erase=True):
+                self.may_scavenge = False
+                note(
+                    f"warning: {kept}. This receipt covers the whole store, so it starts no scavenge, which"
+                    " would remove them. Take a backup, and then follow the receipt's step"
+                )
+            if why and kept is not None:
                 note(why)
 
 
@@ -75,22 +83,26 @@ async def _check_limited(client: Client, namespaces: Sequence[Namespace]) -> Non
         )
 
 
-async def warn_of_whole_store(
+async def warn_of_whole_store(target: Target, client: Client, receipt_id: str) -> None:
+    """Warn of the teams' deletions whose wait for a backup the receipt's scavenge will end."""
+    if kept := await waiting_for_whole_store(target, client, receipt_id):
+        note(
+            f"warning: {kept}. This receipt covers the whole store, so its scavenge removes them: only"
+            " events that are already in a backup can then be restored"
+        )
+
+
+async def waiting_for_whole_store(
     target: Target, client: Client, receipt_id: str, *, will_erase: bool = False
-) -> bool:
-    """Whether a receipt without prefixes covers all teams of a cluster with namespaces. If so, warn of the
-    deletions whose wait for a backup its scavenge would end."""
+) -> str | None:
+    """Describes those deletions. None unless a receipt without prefixes covers all teams of a cluster with
+    namespaces."""
     view = await client.cluster()
     if not (namespaces := namespaces_in(view)):
-        return False
+        return None
     receipt = await read_patiently(client, ReadReceipt(receipt_id))
     if receipt.namespaces or ReceiptId.parse(receipt.receipt_id).alias:
-        return False
-    if will_erase or any(copy.next_step == START for copy in receipt.copies):
-        waiting = await waiting_deletions(target, ClusterStatus.read(view))
-        if kept := waiting.describe(namespaces):
-            note(
-                f"warning: {kept}. This receipt covers the whole store, so its scavenge removes them: only"
-                " events that are already in a backup can then be restored"
-            )
-    return True
+        return None
+    if not (will_erase or any(copy.next_step == START for copy in receipt.copies)):
+        return ""
+    return (await waiting_deletions(target, ClusterStatus.read(view))).describe(namespaces)

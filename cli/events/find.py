@@ -130,8 +130,8 @@ def erase_by_label(
     on_selected: Callable[[Collection[str]], None] = lambda names: None,
 ) -> int:
     """Show what has the labels, ask, and erase it. The erasure searches again, so it includes the events
-    that were appended after the preview, and reports its own count. `on_selected` gets the streams of
-    each search, unless the erasure is limited to namespaces already."""
+    that were appended after the preview, and reports its own count. `on_selected` gets no name, because
+    deleted events with the labels can be in any stream."""
     prefixes = namespace.stream_prefixes if namespace else ()
 
     async def erase(*, dry_run: bool) -> LabelErasure:
@@ -148,7 +148,7 @@ def erase_by_label(
         note(f"the erasure covers only {namespaces_text(result.namespaces)}")
     if result.is_restricted and (dry_run or (is_needed and not yes)):
         note("this user may not read all streams, so the erasure will be incomplete")
-    _pass_on(result, on_selected)
+    on_selected(())
     if is_needed:
         if not yes:
             confirm("This cannot be undone. Proceed?")
@@ -168,13 +168,7 @@ def erase_by_label(
         say(f"erased {_total(result)}")
     elif result.streams or result.timers:
         say(NOTHING_CHANGED)
-    _pass_on(result, on_selected)  # the second search may have found more
     return 0
-
-
-def _pass_on(found: LabelErasure, on_selected: Callable[[Collection[str]], None]) -> None:
-    if not found.namespaces:
-        on_selected({*found.streams, *found.timer_streams})
 
 
 async def _cover_the_rest(target: Target, found: LabelErasure, prefixes: tuple[str, ...]) -> None:

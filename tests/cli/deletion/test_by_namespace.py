@@ -312,11 +312,9 @@ async def delete_by_mistake(operator, tmp_path):
         "--namespace shop --label unused",
         "shop-1",
         "--tag shop-7",
-        "--label only:shop",
     ],
 )
 async def test_an_erasure_with_its_receipt_keeps_the_undo_of_other_teams(operator, tmp_path, selection):
-    await operator.client.append("shop-2", NewEvent.json("T", SHOPS), labels=["only:shop"])
     await delete_by_mistake(operator, tmp_path)
     ended = await operator.run("erase", *selection.split(), "--yes", "--wait", "--json")
     receipt = json.loads(ended.out)["receipt"]
@@ -326,7 +324,7 @@ async def test_an_erasure_with_its_receipt_keeps_the_undo_of_other_teams(operato
         assert json.loads(again.out)["namespaces"] == ["shop"]
     await operator.run("backup", tmp_path / "backups")
     extract = "extract", tmp_path / "backups", "--out", tmp_path / "undo", "--stream", "crm-2"
-    await operator.run(*extract, *["--erased-label", "only:shop"] * ("only:shop" in selection))
+    await operator.run(*extract)
     await operator.run("undelete", tmp_path / "undo")
     assert "crm-2" in await operator.with_data()
 
@@ -347,15 +345,33 @@ async def test_a_receipt_covers_the_namespaces_of_all_that_is_selected(operator)
 
 
 async def test_the_command_for_later_keeps_the_namespaces_of_the_erasure(operator):
+    await operator.client.append("crm-{shop-7}", NewEvent.json("T", CRMS))
     await operator.run("checkpoint", "before")
-    ended = await operator.run("erase", "--label", *LABELS, "--yes", "--wait", status=1)
+    ended = await operator.run("erase", "--tag", "shop-7", "--yes", "--wait", status=1)
     again = re.findall("`allsource (.*?) --config .*? (--namespace .*)`", ended.out)[-1]
     assert again[1] == "--namespace crm --namespace shop"
     await operator.run("checkpoint", "remove", "before")
     assert "in the namespaces crm, shop" in (await operator.run(*" ".join(again).split())).out
 
 
-@pytest.mark.parametrize("command", ["erase outside --yes --wait", "receipt", "scavenge --wait"])
+@pytest.mark.parametrize("selection", ["outside", "--label only:shop", "--label unused"])
+async def test_an_erasure_in_the_whole_store_waits_for_the_backup_of_a_teams_deletion(
+    operator, tmp_path, selection
+):
+    await operator.client.append("outside", NewEvent.json("T", 1))
+    await operator.client.append("shop-2", NewEvent.json("T", SHOPS), labels=["only:shop"])
+    await delete_by_mistake(operator, tmp_path)
+    ended = await operator.run("erase", *selection.split(), "--yes", "--wait", status=1)
+    assert re.search("warning: .* namespace crm", ended.err)
+    await operator.run("backup", tmp_path / "backups")
+    labels = ["--erased-label", selection.split()[1]] if "--label" in selection else []
+    await operator.run(
+        "extract", tmp_path / "backups", "--out", tmp_path / "undo", "--stream", "crm-2", *labels
+    )
+    await operator.run("receipt")
+
+
+@pytest.mark.parametrize("command", ["receipt", "scavenge --wait"])
 async def test_a_scavenge_of_the_whole_store_names_the_teams_that_lose_their_undo(
     operator, tmp_path, command
 ):
@@ -365,8 +381,11 @@ async def test_a_scavenge_of_the_whole_store_names_the_teams_that_lose_their_und
     assert re.search("warning: .* namespace crm", (await operator.run(*command.split())).err)
 
 
-async def test_a_user_with_a_part_of_a_namespace_still_gets_a_receipt(operator):
+async def test_the_receipt_of_a_user_with_a_part_of_a_namespace_spares_the_teams(operator, tmp_path):
+    await delete_by_mistake(operator, tmp_path)
     assert (await operator.teams.receipt("narrow", "erase", "shop-1", "--yes", "--wait"))["complete"]
+    await operator.run("backup", tmp_path / "backups")
+    await operator.run("extract", tmp_path / "backups", "--out", tmp_path / "undo", "--stream", "crm-2")
 
 
 @pytest.mark.parametrize("old_node", ["asked", "another"])
