@@ -74,7 +74,12 @@ export class UnauthorizedError extends RejectedError {}
 export class AccessDeniedError extends RejectedError {}
 /** The namespace is above its quota, or has too much removed data on disk, and takes no new events or timers. */
 export class QuotaExceededError extends RejectedError {
-  declare readonly details: { namespace: string; size_bytes: number; quota_bytes: number; waiting_bytes?: number };
+  declare readonly details: {
+    namespace: string;
+    size_bytes: number;
+    quota_bytes: number;
+    waiting_bytes?: number;
+  };
 }
 /** The stream does not exist. */
 export class NotFoundError extends RejectedError {}
