@@ -50,8 +50,8 @@ RETRY_S = 0.5
 """The pause between two attempts to store or fetch."""
 TOO_LARGE_S = 10.0
 """The pause after an attempt that only a smaller file can correct."""
-SPREAD_S = 5.0
-"""How long a command waits for the nodes to apply its change."""
+SPREAD_S = 30.0
+"""How long a command waits for the nodes to apply its change. Thousands of users take seconds to parse."""
 _SPREAD_POLL_S = 0.02
 _NEWEST = ReadStream(USERS_STREAM, limit=1, forward=False)
 
