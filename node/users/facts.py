@@ -89,7 +89,7 @@ class UsersText:
         return _digest(self.text.split())
 
     def at(self, revision: int) -> str:
-        """The text with this revision. A file whose style allows no further entry is formatted anew."""
+        """The text with this revision. A file whose style allows no further entry is reformatted."""
         name = f"as-of-{as_datetime(revision):%Y%m%dT%H%M%S.%fZ}"
         if AS_OF.search(self.text):
             return AS_OF.sub(name, self.text)

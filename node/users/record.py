@@ -154,11 +154,12 @@ def merge(record: UsersRecord, base: Base, replaced: Base, file: UsersText) -> M
         return Merged(file, record.revision)
     ours, theirs = record.content.facts, file.facts
     differing = [fact for fact in dict.fromkeys((*ours, *theirs)) if ours.get(fact) != theirs.get(fact)]
-    if base.is_restored and (record.is_outdated(file) or not theirs):
+    is_outdated = record.is_outdated(file)
+    if base.is_restored and (is_outdated or not theirs):
         return Merged(None, record.revision)
-    if not theirs and not record.is_outdated(file):  # `[]` means nobody
+    if not theirs and not is_outdated:  # `[]` means nobody
         return Merged(file if ours else None, record.revision)
-    if record.is_outdated(file):
+    if is_outdated:
         revisions = record.revisions_of(file)
         since_base = [each for each in revisions if each > base.position]
         if since_base or file.revision < replaced.content.revision:
